@@ -25,7 +25,7 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskRes
 from django.test import TestCase, override_settings
 from django.utils import timezone
 
-from almanac import AsyncAlmanac, GiveUp, JobError, api
+from almanac import AlmanacError, AsyncAlmanac, GiveUp, JobError, api
 from almanac.django import AlmanacBackend, get_queues
 from almanac.django._discovery import find_task
 from almanac.testing import DevNode, _program
@@ -229,9 +229,81 @@ def test_enqueue_follows_the_transaction_of_any_database(tasks, backend):
     with transaction.atomic("other"):
         discarded = add.enqueue(1, 1)
         transaction.set_rollback(True, "other")
-    with transaction.atomic("other"), transaction.atomic():
-        kept = add.enqueue(1, 2)
+    dropped = [discarded]
+    for outer, inner in ("other", "default"), ("default", "other"):
+        with transaction.atomic(outer), transaction.atomic(inner):
+            kept = add.enqueue(1, 2)
+        assert finished(kept).return_value == 3
+        for undone in outer, inner:
+            with transaction.atomic(outer):
+                with transaction.atomic(inner):
+                    dropped.append(add.enqueue(1, 1))
+                    transaction.set_rollback(undone == inner, inner)
+                transaction.set_rollback(undone == outer, outer)
+    for result in dropped:
+        with pytest.raises(TaskResultDoesNotExist):
+            result.refresh()
+
+
+def test_call_that_fails_at_the_commit_does_not_drop_the_later_ones(tasks):
+    ended = default_task_backend.handle(finished(tasks.add.enqueue(1, 1)).id)
+    with pytest.raises(AlmanacError, match="its job has ended"), transaction.atomic():  # noqa: PT012
+        ended.send_signal("late")
+        kept = tasks.add.enqueue(1, 2)
+        with transaction.atomic():
+            tasks.add.enqueue(1, 1)
+            transaction.set_rollback(True)
     assert finished(kept).return_value == 3
+
+
+@pytest.mark.parametrize("backend", ["default", "outbox"])
+def test_job_that_is_too_large_is_refused_before_the_commit(tasks, backend):
+    with transaction.atomic(), pytest.raises(AlmanacError, match="exceeds the limit"):
+        tasks.add.using(backend=backend).enqueue("x" * 5_000_000, "")
+
+
+@pytest.mark.parametrize("backend", ["default", "outbox"])
+def test_uncommitted_job_is_ready_but_cannot_be_awaited(tasks, backend):
+    with transaction.atomic():
+        result = tasks.add.using(backend=backend).enqueue(1, 2)
+        result.refresh()
+        assert (result.status, result.args) == ("READY", [1, 2])
+        handle = task_backends[backend].handle(result.id)
+        with pytest.raises(AlmanacError, match="inside the transaction"):
+            handle.result(TIMEOUT)
+    with transaction.atomic():
+        assert handle.result(TIMEOUT) == 3
+
+
+@pytest.mark.parametrize("backend", ["default", "outbox"])
+def test_queues_and_handles_of_the_client_follow_the_transaction(tasks, backend):
+    client = task_backends[backend].client
+    add = task_backends[backend].reference(tasks.add)
+    waiting = add.using(delay=3600).enqueue(1, 1)
+    with transaction.atomic():
+        [kept] = client.queue("default").enqueue_many([add.prepare(1, 2)])
+        with transaction.atomic():
+            dropped = client.queue("default").enqueue_many([add.prepare(1, 1)])
+            dropped.append(client.queue("default").reference(add.name).enqueue(1, 1))
+            client.handle(str(waiting)).cancel()
+            transaction.set_rollback(True)
+    assert kept.result(TIMEOUT) == 3
+    assert [handle.info().status for handle in dropped] == ["unknown", "unknown"]
+    until(lambda: waiting.info().status == "pending")
+    waiting.cancel(force=True)
+
+
+def test_call_in_a_manual_transaction_is_refused_unless_the_outbox_holds_it(tasks):
+    transaction.set_autocommit(False)
+    try:
+        discarded = tasks.add.using(backend="outbox").enqueue(1, 1)
+        with pytest.raises(transaction.TransactionManagementError, match="survive a rollback"):
+            tasks.add.enqueue(1, 1)
+        transaction.rollback()
+        assert finished(tasks.add.enqueue(1, 2)).return_value == 3
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)
     with pytest.raises(TaskResultDoesNotExist):
         discarded.refresh()
 

@@ -303,13 +303,45 @@ def test_calls_that_a_failure_or_the_function_has_dropped_are_not_forgotten(star
 
 @pytest.mark.parametrize("in_task", [False, True])
 def test_task_that_does_not_await_its_step_fails(node, queue, name, in_task):
-    @queue.task(name=name, attempts=1)
+    runs = []
+
+    @queue.task(name=name, attempts=10_000)
     async def careless():
+        runs.append(1)
         call = queue._spec.client.current_job().step("mail", int)
         if in_task:
             asyncio.create_task(call)  # noqa: RUF006
 
     assert "await job.step('mail', ...)" in error_of(node.client.handle(str(bridge.run(careless.enqueue()))))
+    assert runs == [1]
+
+
+def test_blocking_enqueue_outside_a_step_makes_the_job_dead(almanac, start, name):
+    task = almanac.queue(name).reference("mail")
+
+    @start
+    async def order(flow):
+        await flow.step("inside", asyncio.to_thread, lambda: task.using(id="inside", delay=3600).enqueue().id)
+        task.using(id="outside", delay=3600).enqueue()
+
+    assert "enqueues outside a step" in error_of(order)
+    assert [event.id for event in almanac.list_events(name)] == ["inside"]
+
+
+def test_cancel_that_skips_a_step_is_reported_although_the_function_returns(queue, start):
+    async def ship():
+        client = queue._spec.client
+        await client.cancel(queue.name, id=client.current_job().id)
+        fail()
+
+    @start
+    async def order(flow):
+        try:
+            await flow.step("ship", ship, attempts=1)
+        except StepError:
+            await asyncio.gather(flow.step("refund", int), return_exceptions=True)
+
+    assert 'the cancel has skipped "step refund"' in error_of(order)
 
 
 def test_mock_of_a_flow_can_be_awaited():

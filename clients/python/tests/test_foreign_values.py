@@ -11,7 +11,7 @@ from pydantic import Base64Bytes, BaseModel, Field, model_validator
 from typing_extensions import TypedDict
 from workflows import TIMEOUT, error_of, history_of
 
-from almanac import Almanac, api
+from almanac import Almanac, Snooze, api
 from almanac._steps.children import hash_of
 
 
@@ -214,6 +214,96 @@ def test_workflow_that_an_older_worker_has_started_keeps_its_values(queue, resum
     assert handle.result(TIMEOUT) == ([17, 17] if strict else [0, 0])
 
 
+def entries_of_child(child, value):
+    call = "children all"
+    hashes = [hash_of(child.prepare()._event)]
+    published = {"call": call, "queue": child._queue.name, "idPrefix": "x", "hashes": hashes}
+    collected = {"call": call, "results": [{"status": "succeeded", "value": value}]}
+    return [
+        {"strict": True, "began": [{"call": call, "at": 1}], "published": published},
+        {"collected": collected, "outcomes": [{"call": call, "end": 2}]},
+    ]
+
+
+OLD_STEP = {"began": [{"call": "step next", "at": 1}]}
+
+
+@pytest.mark.parametrize(
+    ("value", "later", "seen", "version"),
+    [({"user_id": 17}, [], 17, 1), (FROM_GO, [], 17, 3), (FROM_GO, [OLD_STEP], 0, 1), ("junk", [OLD_STEP], None, 1)],
+)
+def test_mixed_workers_agree_on_the_result_of_a_child(almanac, queue, resume, value, later, seen, version):
+    @queue.task()
+    def child() -> Refund: ...
+
+    @queue.workflow()
+    def order(flow, _):
+        try:
+            user_id = flow.run_all("all", [child.prepare()])[0].user_id
+        except ValueError:
+            user_id = None
+        return flow.step("next", lambda: user_id)
+
+    handle = resume(order, None, *entries_of_child(child, value), *later)
+    assert handle.result(TIMEOUT) == seen
+    assert history_of(almanac, handle)[-1]["version"] == version
+
+
+def test_result_of_a_child_that_is_refused_is_no_failure_for_the_function(queue, resume):
+    @queue.task()
+    def child() -> Refund: ...
+
+    @queue.workflow()
+    def order(flow, _):
+        try:
+            flow.run_all("all", [child.prepare()])
+        except Exception:
+            return "refunded"
+
+    handle = resume(order, None, *entries_of_child(child, {"other": 1}))
+    assert 'decode the stored value of "children all"' in error_of(handle)
+
+
+@pytest.mark.parametrize(("sent", "version"), [(REFUND, 1), (FROM_GO, 3)])
+def test_only_arguments_that_an_older_worker_would_misread_keep_it_off(almanac, queue, sent, version):
+    @queue.workflow()
+    def order(flow, refund: Refund):
+        flow.sleep("pause", 0.2)
+        return refund.user_id
+
+    almanac.start_serving([queue])
+    handle = queue.reference("order", workflow=True).enqueue(sent)
+    assert handle.result(TIMEOUT) == 17
+    assert {entry["version"] for entry in history_of(almanac, handle)} == {version}
+
+
+def test_run_that_an_older_worker_has_started_may_publish_outside_a_step(almanac, queue, resume):
+    almanac.create_topic(f"{queue.name}-events")
+
+    @queue.workflow()
+    def order(flow, _):
+        almanac.publish(f"{queue.name}-events")
+        return flow.step("next", int)
+
+    assert resume(order, None, OLD_STEP).result(TIMEOUT) == 0
+
+
+def test_task_with_a_stored_step_keeps_the_arguments_that_an_older_worker_has_accepted(almanac, queue):
+    @queue.task()
+    def wait(pause: timedelta):
+        return pause.seconds
+
+    @almanac.middleware
+    def start_as_an_older_worker(job, call_next):
+        if job.attempt == 1:
+            job.step("charge", int)
+            raise Snooze(0)
+        return call_next()
+
+    almanac.start_serving([queue])
+    assert queue.reference("wait").enqueue(30).result(TIMEOUT) == 30
+
+
 def test_call_that_an_older_worker_has_stored_after_a_cancel_still_runs(almanac, queue, resume):
     @queue.workflow()
     def order(flow, _):
@@ -232,7 +322,7 @@ def test_call_that_an_older_worker_has_stored_after_a_cancel_still_runs(almanac,
     assert not any("strict" in entry for entry in history_of(almanac, handle))
 
 
-def test_only_the_first_calls_of_a_run_are_marked_as_strict(almanac, queue):
+def test_entries_with_calls_are_marked_as_strict(almanac, queue):
     @queue.workflow()
     def order(flow, again: bool):
         flow.step("a", int)
@@ -240,7 +330,8 @@ def test_only_the_first_calls_of_a_run_are_marked_as_strict(almanac, queue):
         return flow.restart(False) if again else None
 
     almanac.start_serving([queue])
-    for again, marks in (False, [True, None, None]), (True, [None, True, None]):
+    for again in False, True:
         handle = order.enqueue(again)
         handle.result(TIMEOUT)
-        assert [entry.get("strict") for entry in history_of(almanac, handle)] == marks
+        entries = history_of(almanac, handle)
+        assert [entry.get("strict", False) for entry in entries] == ["began" in entry for entry in entries]

@@ -17,6 +17,8 @@ def test_existing_topic_and_group_get_only_the_stated_settings(almanac, topic):
     assert (policy.max_in_flight, policy.max_attempts, policy.mode) == (1, 3, api.GROUP_MODE_SHARED)
     assert policy_after(ordered=True).mode == policy_after().mode == api.GROUP_MODE_ORDERED
     assert policy_after(ordered=False).mode == api.GROUP_MODE_SHARED
+    assert policy_after(backoff=600).backoff_max_ms == 600_000
+    assert policy_after(max_backoff=60).backoff_ms == 60_000
 
     almanac.create_topic(topic, retention=60)
     almanac.create_topic(topic)

@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_serializer
+from pydantic import BaseModel, Field, HttpUrl, PrivateAttr, SecretStr, field_serializer
 from workflows import error_of
 
 from almanac import Almanac, AsyncAlmanac, JobError
@@ -159,6 +159,25 @@ class Refund(BaseModel):
     amount: float | None = None
 
 
+class Unvalidated(BaseModel):
+    discount: Decimal = 0
+    plan: Plan = "free"
+    url: HttpUrl = "https://example.com"
+    tags: set[str] = []
+
+
+class Untyped(BaseModel):
+    discount: Any = Decimal(0)
+
+
+class DriverUUID(UUID):
+    pass
+
+
+class Tier(str, enum.Enum):
+    FREE = "free"
+
+
 def echo(queue, annotation):
     def same(value: annotation) -> annotation:
         return value
@@ -186,8 +205,13 @@ def echo(queue, annotation):
         (Charge, Charge(token="t"), "excluded field"),
         (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), None),
         (dict, {"a": (1, 2.0, (), None)}, None),
+        (Unvalidated, Unvalidated(), None),
+        (Untyped, Untyped(), "Decimal becomes str"),
+        (UUID, DriverUUID(int=7), None),
+        (Plan | Tier, Tier.FREE, "Tier becomes Plan"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_pydantic_refuses_a_value_that_it_would_change(almanac, name, annotation, value, change):
     queue = almanac.queue(name, pydantic=True)
 

@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field, FutureDatetime, SecretStr, field_validator
 from workflows import TIMEOUT, error_of, history_of
 
-from almanac import AsyncAlmanac, Flow
+from almanac import Almanac, AsyncAlmanac, Flow
 from almanac._blocking import bridge
 
 DAY = date(2030, 1, 2)
@@ -171,6 +171,35 @@ def test_generated_default_is_the_same_in_every_replay(almanac, start, until, an
     handle.result(TIMEOUT)
     assert seen[1:] == [seen[0]]
     assert ("arguments" in history_of(almanac, handle)[0]) == (not sent)
+    assert {entry["version"] for entry in history_of(almanac, handle)} == {1 if sent else 3}
+
+
+def test_generated_default_that_a_deploy_adds_is_the_same_in_every_replay(node, almanac, name, until):
+    seen = set()
+
+    class NumberedReceipt(Receipt):
+        id: UUID = Field(default_factory=uuid4)
+
+    def deploy(client, annotation):
+        def ship(flow: Flow, receipt: annotation):
+            seen.add(getattr(receipt, "id", None))
+            for _ in range(2):
+                flow.receive("packed")
+
+        queue = client.queue(name, pydantic=True)
+        queue.workflow(ship)
+        client.start_serving([queue])
+        return queue.reference("ship", workflow=True)
+
+    with Almanac(node.endpoint) as old:
+        handle = almanac.handle(str(deploy(old, Receipt).enqueue({"cents": 9})))
+        until(lambda: handle.info().status == "snoozed")
+    deploy(almanac, NumberedReceipt)
+    handle.send_signal("packed")
+    until(lambda: len(seen) == 2 and handle.info().status == "snoozed")
+    handle.send_signal("packed")
+    handle.result(TIMEOUT)
+    assert len(seen) == 2
 
 
 @pytest.mark.parametrize("order", [{}, Order()])

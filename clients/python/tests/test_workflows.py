@@ -15,7 +15,7 @@ from functools import partial, wraps
 import pytest
 from workflows import TIMEOUT, error_of, fail, history_of, retry
 
-from almanac import Almanac, Cancelled, Flow, GiveUp, Snooze, StepError, api
+from almanac import Almanac, Cancelled, Flow, GiveUp, NewEvent, Snooze, StepError, api
 from almanac._blocking import bridge
 
 
@@ -173,6 +173,62 @@ def test_cancel_that_skips_a_step_after_a_failure_makes_the_job_dead(client, sta
         order.cancel(force=True)
     error_of(order, "cancelled")
     assert refunds == ([1] if between == "marked" else [])
+
+
+def test_cancel_that_skips_children_after_a_failure_makes_the_job_dead(client, queue, start):
+    def ship():
+        client.cancel("workflows", id=client.current_job().id)
+        fail()
+
+    @start
+    def order(flow):
+        with suppress(StepError):
+            flow.step("ship", ship, attempts=1)
+        with suppress(Cancelled):
+            flow.run_all("refund", [queue.reference("idle").prepare()])
+
+    assert 'the cancel has skipped "children refund"' in error_of(order)
+
+
+@pytest.mark.parametrize("child_fails", [False, True])
+def test_cancel_that_skips_a_step_after_a_failed_child_makes_the_job_dead(client, queue, start, name, child_fails):
+    child = queue.task(name=f"{name}-child", attempts=1)(fail if child_fails else lambda: None)
+
+    @start
+    def order(flow):
+        flow.run_all("ship", [child.prepare()])
+        flow.step("cancel", lambda: client.cancel("workflows", id=client.current_job().id))
+        flow.step("refund", int)
+
+    if child_fails:
+        assert 'the cancel has skipped "step refund"' in error_of(order)
+    else:
+        error_of(order, "cancelled")
+
+
+REPEATED = {
+    "publish": lambda client, topic: client.publish(topic),
+    "publish_many": lambda client, topic: client.publish_many(topic, [NewEvent()]),
+    "publish in a transaction": lambda client, topic: client.transaction(lambda tx: tx.publish(topic)),
+    "signal": lambda client, topic: client.send_signal(topic, "a", id="once"),
+    "signal of a handle": lambda client, topic: client.handle(f"{topic}/once").send_signal("a"),
+    "signal in a transaction": lambda client, topic: client.transaction(
+        lambda tx: tx.send_signal(topic, "a", id="once")
+    ),
+}
+
+
+@pytest.mark.parametrize("way", REPEATED)
+def test_signal_or_publish_without_an_id_outside_a_step_makes_the_job_dead(client, start, topic, way):
+    @start
+    def careless(flow):
+        client.publish(topic, id="once")
+        with suppress(Exception):
+            REPEATED[way](client, topic)
+
+    effect = "publishes without an ID" if way.startswith("publish") else "sends a signal"
+    assert f"{effect} outside a step" in error_of(careless)
+    assert [event.id for event in client.list_events(topic, state="all")] == ["once"]
 
 
 @pytest.mark.parametrize("way", ["enqueue", "enqueue_many", "signal_or_start"])

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from almanac import api
 from almanac._core.callbacks import check_handler, mark_transactional
+from almanac._core.effects import check_effect, check_publish
 from almanac._core.errors import AlmanacError, UnknownOutcomeError
 from almanac._core.iterables import collect
 from almanac._core.published import EventRef, Published
@@ -399,6 +400,7 @@ class AsyncAlmanac:
 
     async def publish(self, topic: str, payload: object = b"", **options: "Unpack[EventOptions]") -> Published:
         """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
+        check_publish(options.get("id"))
         return await self._publish(topic, NewEvent(payload, **options))
 
     async def publish_many(self, topic: str, events: Iterable[NewEvent] | AsyncIterable[NewEvent]) -> list[Published]:
@@ -407,6 +409,8 @@ class AsyncAlmanac:
         Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
         """
         encoded = [encode_event(event, self._keyspace) for event in await collect(events)]
+        for event in encoded:
+            check_publish(event.message_id)
         results = await publisher.publish(self._session, topic, encoded) if encoded else []
         if errors := [result for result in results if isinstance(result, AlmanacError)]:
             error = copy.copy(max(errors, key=lambda error: isinstance(error, UnknownOutcomeError)))
@@ -531,6 +535,7 @@ class AsyncAlmanac:
 
         It fails with `invalid_argument` if the event is cancelled, or all groups have finished it.
         """
+        check_effect("sends a signal")
         request = records.encode_signal(topic, encode_ref(ref, id, key), name, value)
         return records.decode_signal_outcome(await self._write(api.Records.Signal, request))
 

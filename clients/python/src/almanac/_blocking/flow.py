@@ -12,6 +12,7 @@ from almanac._blocking.bridge import run, run_with_callback
 from almanac._blocking.job import BlockingJob, Transaction
 from almanac._blocking.threads import ThreadPool
 from almanac._core.callbacks import call_blocking, check_handler
+from almanac._core.effects import guarding_effects
 from almanac._core.values import Duration
 from almanac._core.verdicts import Suspended
 from almanac._events.records import JobError
@@ -30,9 +31,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# Unlike the current job, this is not set in middleware, which has no steps.
-_current_flow: contextvars.ContextVar["Flow | None"] = contextvars.ContextVar("almanac_flow", default=None)
-
 
 class Flow(BaseFlow):
     """The first argument of a workflow. Each step, sleep and `run_all` needs a name of its own.
@@ -42,7 +40,6 @@ class Flow(BaseFlow):
 
     def __init__(self, attempt: Attempt, job: BlockingJob) -> None:
         super().__init__(attempt)
-        self._thread = threading.get_ident()
         self._before_call = job._before_step
 
     @overload
@@ -208,18 +205,6 @@ class Flow(BaseFlow):
             return self._codec.dump_step(call, call_blocking(call.function, argument))
 
 
-def refuse_enqueue_outside_step() -> None:
-    flow = _current_flow.get()
-    # Other threads, such as that of the logging handlers, only have a copy of the context.
-    if flow is None or flow._thread != threading.get_ident() or flow._job._current_step_key():
-        return
-    flow._note_misuse(
-        "the workflow enqueues outside a step, which every replay would repeat; "
-        'write flow.step("name", lambda: task.enqueue(...).id), or use flow.run_all'
-    )
-    raise Suspended
-
-
 def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> object:
     """Run one attempt of the current job. Return its result, or raise what ends the attempt."""
     job = current_job(BlockingJob)
@@ -229,13 +214,12 @@ def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> objec
     bound = flow._bind(function)
     value = None
     failure: BaseException | None
-    token = _current_flow.set(flow)
     try:
-        value = call_blocking(bound, flow)
+        with guarding_effects(flow._check_effect):
+            value = call_blocking(bound, flow)
         failure = flow._check_return(value)
     except BaseException as error:
         failure = error
-    _current_flow.reset(token)
     run(attempt.finish(failure))
     attempt.raise_verdict()
     return value

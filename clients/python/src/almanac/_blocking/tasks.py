@@ -3,27 +3,29 @@
 SQL and the conversion of values run on the calling thread.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._blocking.bridge import Wrapper, blocking, run
-from almanac._blocking.flow import Flow, refuse_enqueue_outside_step, run_workflow
+from almanac._blocking.flow import Flow, run_workflow
 from almanac._blocking.job import Transaction
 from almanac._blocking.jobs import Jobs
 from almanac._core.callbacks import check_handler
+from almanac._core.effects import check_effect
 from almanac._core.signatures import without_flow
 from almanac._core.values import Duration
-from almanac._events.events import CancelOutcome
+from almanac._events.address import Address
+from almanac._events.events import CancelOutcome, NewEvent
 from almanac._events.records import SignalOutcome
 from almanac._events.results import within
 from almanac._tasks import outbox
 from almanac._tasks.codec import Codec
-from almanac._tasks.database import DatabaseOption, Statement, database_of, execute
+from almanac._tasks.database import DatabaseOption, database_of, execute
 from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import TaskOptions
-from almanac._tasks.task import BaseTask, Call, Send, assign_id, check_decorated, publish
+from almanac._tasks.task import BaseTask, Call, assign_id, check_decorated, prepare_batch, publish
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -86,6 +88,7 @@ class Handle(Wrapper[AsyncHandle[R]]):
         **options: "Unpack[DatabaseOption]",
     ) -> SignalOutcome | None:
         """Send a signal. In a transaction or through a database, the outcome is not known."""
+        check_effect("sends a signal")
         if database := database_of(transaction, options):
             with outbox.explaining_old_schema():
                 execute(database, outbox.signal(self._async._job, name, value))
@@ -105,16 +108,13 @@ class Task(BaseTask[P, R, Transaction]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Create a job with these arguments, which are stored as JSON."""
-        refuse_enqueue_outside_step()
         event = self._event(args, kwargs)
         job = assign_id(self._queue, event)
-        duplicate = None
         if self._database:
-            self._execute(outbox.publish(job.queue, event))
-        else:
-            transaction = self._transaction._async if self._transaction else None
-            duplicate = self._send(partial(publish, self._queue, event, transaction))
-        return Handle(self._handle(job, duplicate))
+            statement = outbox.publish(job.queue, event)
+            return self._send(job, event, partial(execute, self._database, statement))
+        transaction = self._transaction._async if self._transaction else None
+        return self._send(job, event, lambda: run(publish(self._queue, event, transaction)))
 
     def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
@@ -123,16 +123,12 @@ class Task(BaseTask[P, R, Transaction]):
         before it has received the signal, the job restarts with them. A workflow that is dead or
         cancelling gets no signal, and the call fails with `workflow_dead` or `workflow_cancelling`.
         """
-        refuse_enqueue_outside_step()
-        job, send = self._prepare_signal_or_start(name, value, args, kwargs)
-        return Handle(self._handle(job, self._send(send)))
+        job, event, send = self._prepare_signal_or_start(name, value, args, kwargs)
+        return self._send(job, event, lambda: run(send()))
 
-    def _send(self, send: Send) -> bool | None:
-        """A framework can delay this, and `_execute`, until its transaction commits."""
-        return run(send())
-
-    def _execute(self, statement: Statement) -> None:
-        execute(self._database, statement)
+    def _send(self, job: Address, event: NewEvent, send: Callable[[], bool | None]) -> Handle[R]:
+        """A framework can delay this until its transaction commits."""
+        return Handle(self._handle(job, send()))
 
 
 class Queue(Wrapper[AsyncQueue]):
@@ -165,7 +161,7 @@ class Queue(Wrapper[AsyncQueue]):
 
         def declare(function: Callable[P, R]) -> Task[P, R]:
             check_handler(function, blocking=True)
-            task: Task[P, R] = Task(self._spec, function.__name__ if name is None else name, function)
+            task: Task[P, R] = self._new_task(function.__name__ if name is None else name, function)
             return task._register(function, options)
 
         return declare if function is None else declare(check_decorated(function))
@@ -197,7 +193,7 @@ class Queue(Wrapper[AsyncQueue]):
         def declare(function: Callable[Concatenate[Flow, P], R]) -> Task[P, R]:
             check_handler(function, blocking=True)
             own_name = function.__name__ if name is None else name
-            task: Task[P, R] = Task(self._spec, own_name, without_flow(function), workflow=True)
+            task: Task[P, R] = self._new_task(own_name, without_flow(function), workflow=True)
             codec = Codec(own_name, without_flow(function), task._converter)
             return task._register(partial(run_workflow, function, codec), options)
 
@@ -205,9 +201,17 @@ class Queue(Wrapper[AsyncQueue]):
 
     def reference(self, name: str, *, workflow: bool = False) -> Task[..., Any]:
         """Return a task whose code is in another program. Annotate the variable with its types."""
-        return Task(self._spec, name, None, workflow=workflow)
+        return self._new_task(name, None, workflow=workflow)
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
-        refuse_enqueue_outside_step()
-        return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]
+        calls = list(calls)
+        batch = prepare_batch(self._spec, calls)
+        return [Handle(handle) for handle in self._async._handles(calls, batch, self._send(batch))]
+
+    def _new_task(self, name: str, function: Callable[..., Any] | None, *, workflow: bool = False) -> Task[Any, Any]:
+        return Task(self._spec, name, function, workflow=workflow)
+
+    def _send(self, batch: Mapping[Address, NewEvent]) -> Sequence[bool | None]:
+        """Report which jobs are duplicates. A framework can delay this until its commit."""
+        return run(self._async._publish(list(batch.values())))

@@ -66,3 +66,16 @@ async def publish(
         if not outcomes.answered:
             raise
     return [outcomes.latest[index] for index in range(len(events))]
+
+
+async def check_size(session: Session, topic: str, payload: bytes) -> None:
+    """Raise the error of a node that would refuse a payload's size, without publishing it.
+
+    Only the node knows its limit. It checks that first, and then refuses an event with two times.
+    """
+    try:
+        [outcome] = await publish(session, topic, [api.NewEvent(payload=payload, due_ms=1, delay_ms=1)])
+    except AlmanacError as error:
+        outcome = error
+    if isinstance(outcome, AlmanacError) and outcome.reason == "too_large":
+        raise outcome

@@ -10,7 +10,7 @@ from almanac import api
 from almanac._core.callbacks import call_async
 from almanac._core.coroutines import Coroutines, find_unawaited, tracked
 from almanac._core.errors import AlmanacError
-from almanac._core.misuse import bind_step, invoke_step, marking_misuse
+from almanac._core.misuse import bind_step, invoke_step, mark_misuse, marking_misuse
 from almanac._core.verdicts import GiveUp, JobLost, Suspended
 from almanac._events import records
 from almanac._events.job import Job
@@ -152,7 +152,7 @@ class AsyncJob(Job):
         if self._closed:
             report_skip(self, name, self._attempt)
             # The worker may not have answered yet.
-            self._refuse_success(f"the handler has returned before its step {name!r}; await every step")
+            self._refuse_success(RuntimeError(f"the handler has returned before its step {name!r}; await every step"))
         return self._open()
 
     def _open(self) -> Attempt:
@@ -200,12 +200,12 @@ class AsyncJob(Job):
     def _check_awaited(self) -> None:
         # A failure can keep the handler from the calls that it has prepared.
         if not self._failed_steps and (problem := find_unawaited("job", self._coroutines)):
-            self._refuse_success(problem)
+            self._refuse_success(mark_misuse(RuntimeError(problem)))
 
-    def _refuse_success(self, problem: str) -> None:
+    def _refuse_success(self, refusal: Exception) -> None:
         attempt = self._ensure_attempt()
         if attempt.refusal is None:
-            attempt.refusal = RuntimeError(problem)
+            attempt.refusal = refusal
 
     async def _close(self) -> None:
         self._closed = True

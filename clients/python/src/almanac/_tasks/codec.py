@@ -13,7 +13,7 @@ from almanac._events.job import Job
 from almanac._tasks.conversion import Arguments, Converter, JsonArguments
 from almanac._tasks.format import BYTES_HEADER, decode_arguments
 from almanac._tasks.unset import Unset, read_unset
-from almanac._workflows.calls import StepCall
+from almanac._workflows.calls import Reading, StepCall
 from almanac._workflows.history import Outcome, Restart, StoredArguments
 
 _MAX_PINNED_BYTES = records.MAX_VALUE_BYTES - 16 * 1024  # The entry also has the first call.
@@ -26,8 +26,8 @@ class Codec:
     """It has the parameters that the arguments must fit."""
     converter: Converter
 
-    def lenient(self) -> "Codec":
-        return replace(self, converter=self.converter.lenient())
+    def with_reading(self, reading: Reading) -> "Codec":
+        return replace(self, converter=self.converter.with_reading(reading))
 
     def load_job(self, job: Job) -> Arguments:
         """Return the arguments of the job's event, or raise `GiveUp`."""
@@ -42,7 +42,11 @@ class Codec:
             return self.load_job(job)
         return self._load(encode_json("the arguments", stored.get("args", {})), stored.get("unset", {}))
 
-    def pin(self, job: Job, restart: Restart | None, loaded: Arguments) -> StoredArguments | None:
+    def varies(self, job: Job, stored: StoredArguments | None, loaded: Arguments) -> bool:
+        """Report whether the next replay would get other arguments than the `loaded` ones."""
+        return self.converter.varies(loaded, lambda: self.load_run(job, stored))
+
+    def pin(self, job: Job, stored: StoredArguments | None, loaded: Arguments) -> StoredArguments | None:
         """Return what a history must store for each replay to get the `loaded` arguments.
 
         For example, Pydantic generates a default each time that it loads the arguments.
@@ -51,19 +55,19 @@ class Codec:
             dumped = self.converter.dump_loaded(loaded)
             if not (dumped and (dumped.args or dumped.kwargs)):
                 return None
-            stored = self._stored(dumped)
-            sent = restart.get("args") if restart else records.decode(job.payload)
-            if stored["args"] == sent:
+            pinned = self._stored(dumped)
+            sent = stored.get("args") if stored else records.decode(job.payload)
+            if pinned["args"] == sent:
                 return None
-            records.encode("the completed form", stored, _MAX_PINNED_BYTES)
+            records.encode("the completed form", pinned, _MAX_PINNED_BYTES)
         except Exception as error:  # A serializer can raise anything.
-            if not self.converter.differ(loaded, self.load_run(job, restart)):
+            if not self.varies(job, stored, loaded):
                 return None
             raise GiveUp(
                 f"the arguments of {self.name} would differ in each replay; let the caller send generated defaults "
                 f"such as IDs and times, or create them in a step, because they cannot be stored: {error}"
             ) from error
-        return stored
+        return pinned
 
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart:
         try:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from almanac._core.json import find_loss
 from almanac._tasks.format import encode_arguments
 from almanac._tasks.unset import Unset
+from almanac._workflows.calls import Reading
 
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
@@ -34,8 +35,8 @@ class Converter:
     def check(self) -> None:
         """Raise an error if no job of the task could be converted."""
 
-    def lenient(self) -> "Converter":
-        """Return a converter that reads as 0.5.0 did, for a workflow that has started under it."""
+    def with_reading(self, reading: Reading) -> "Converter":
+        """Return a converter that follows `reading`, and reports to it."""
         return self
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
@@ -51,8 +52,8 @@ class Converter:
         """Write a workflow's arguments with what `load_arguments` has added, if it can add any."""
         return None
 
-    def differ(self, first: Arguments, second: Arguments) -> bool:
-        """Compare two results of `load_arguments`."""
+    def varies(self, loaded: Arguments, load_again: Callable[[], Arguments]) -> bool:
+        """Report whether two results of `load_arguments` differ."""
         return False
 
     def dump_result(self, value: object) -> object:

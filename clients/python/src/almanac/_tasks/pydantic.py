@@ -18,6 +18,7 @@ from almanac._tasks.pydantic_reading import Reader, respell
 from almanac._tasks.pydantic_schemas import has_text_bytes, warn_about_future
 from almanac._tasks.pydantic_values import Adapter, Dumped, differ, dump, dump_untyped, load, mark_unset, unset_tree
 from almanac._tasks.unset import Unset
+from almanac._workflows.calls import Reading
 
 if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
     raise ImportError(f"pydantic=True needs Pydantic 2.11 or later, but found {pydantic.VERSION}")
@@ -48,7 +49,7 @@ class _ByAnnotation(Converter):
         self._adapters: dict[str, Adapter | None] = {}
         self._readers: dict[str, Reader] = {}
         self._checked_for_future: set[str] = set()
-        self._is_strict = True
+        self._reading = Reading()
 
     def check(self) -> None:
         # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
@@ -58,18 +59,20 @@ class _ByAnnotation(Converter):
             if isinstance(parameter.default, FieldInfo) and not self._decorated:
                 raise TypeError(f"the parameter {name!r} of {self._task} must have its Field in Annotated[...]")
 
-    def lenient(self) -> Converter:
-        lenient = copy.copy(self)
-        lenient._is_strict = False
-        return lenient
+    def with_reading(self, reading: Reading) -> Converter:
+        view = copy.copy(self)
+        view._reading = reading
+        return view
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
         self._check_positions(args, kwargs, allow_defaults=False)
         return _join(*self._convert_arguments(self._validate_and_dump, args, kwargs))
 
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
-        if kwargs and self._is_strict:
-            kwargs = respell(kwargs, self._keywords(len(args)))
+        if kwargs and self._reading.is_strict:
+            respelled = respell(kwargs, self._keywords(len(args)))
+            self._reading.differs |= respelled.keys() != kwargs.keys()
+            kwargs = respelled
         # A deploy may have added a parameter with a default since the job was enqueued.
         self._check_positions(args, kwargs, allow_defaults=True)
         args, kwargs = self._convert_arguments(self._load, args, kwargs)
@@ -77,7 +80,7 @@ class _ByAnnotation(Converter):
         return args, kwargs
 
     def check_base64(self) -> None:
-        if self._is_strict and self._has_text_bytes:
+        if self._reading.is_strict and self._has_text_bytes:
             raise TypeError("the caller sends bytes as base64; annotate pydantic.Base64Bytes instead of bytes")
 
     def dump_loaded(self, loaded: Arguments) -> JsonArguments:
@@ -87,8 +90,8 @@ class _ByAnnotation(Converter):
                 warn_about_future(self._describe(name), adapter)
         return _join(*self._convert_arguments(self._dump, *loaded))
 
-    def differ(self, first: Arguments, second: Arguments) -> bool:
-        return differ(first, second)
+    def varies(self, loaded: Arguments, load_again: Callable[[], Arguments]) -> bool:
+        return differ(loaded, load_again())
 
     def dump_result(self, value: object) -> object:
         dumped = _unchanged(self._validate_and_dump("return", value))
@@ -110,7 +113,7 @@ class _ByAnnotation(Converter):
 
     def load_step(self, function: Callable[..., Any], value: object, unset: Unset) -> Any:
         adapter = _result_adapter(function)
-        loaded = load(adapter, Reader(adapter.core_schema).prepare(value) if self._is_strict else value)
+        loaded = self._read(adapter, Reader(adapter.core_schema), value)
         mark_unset(loaded, unset)
         return loaded
 
@@ -190,11 +193,14 @@ class _ByAnnotation(Converter):
         adapter = self._adapter(name)
         if not adapter:
             return value
-        if not self._is_strict:
-            return load(adapter, value)
         if name not in self._readers:
             self._readers[name] = Reader(adapter.core_schema)
-        return load(adapter, self._readers[name].prepare(value))
+        return self._read(adapter, self._readers[name], value)
+
+    def _read(self, adapter: Adapter, reader: Reader, value: object) -> object:
+        prepared = reader.prepare(value) if self._reading.is_strict else value
+        self._reading.differs |= prepared is not value and prepared != value
+        return load(adapter, prepared)
 
     def _describe(self, name: str) -> str:
         return f"the result of {self._task}" if name == "return" else f"the argument {name!r} of {self._task}"

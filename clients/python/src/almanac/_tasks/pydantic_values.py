@@ -132,7 +132,7 @@ def _changes(sent: Any, received: Any) -> Iterator[str]:
     name = type(sent).__name__
     if _family(sent) != _family(received):
         remedy = "annotate its exact type, and give each type of a union a Literal field that tells it apart"
-        yield _HARMLESS if _is_plain_form(sent, received) else f"{name} becomes {type(received).__name__}; {remedy}"
+        yield _HARMLESS if _is_equivalent(sent, received) else f"{name} becomes {type(received).__name__}; {remedy}"
     elif isinstance(sent, datetime) and sent.tzinfo and sent.tzinfo.utcoffset(None) is None:
         yield _HARMLESS  # The zone becomes its offset at that time.
     elif parts := _parts(sent):
@@ -140,7 +140,9 @@ def _changes(sent: Any, received: Any) -> Iterator[str]:
         if {(_family(key), key) for key in parts} != {(_family(key), key) for key in others}:
             yield _HARMLESS if parts.keys() == others.keys() else f"{name} gets other keys; annotate their type"
         for key in parts.keys() & others.keys():
-            yield from _changes(parts[key], others[key])
+            changes = list(_changes(parts[key], others[key]))
+            is_harmless = any(changes) and _is_validated_default(sent, key, others[key])
+            yield from [_HARMLESS] * len(changes) if is_harmless else changes
         if isinstance(sent, BaseModel):
             yield from _private_changes(sent, received)
     elif _is_comparable(sent) and (sent != received) is True:  # An array compares its elements.
@@ -157,11 +159,25 @@ def _private_changes(sent: BaseModel, received: BaseModel) -> Iterator[str]:
     yield f"{type(sent).__name__} loses its private attributes; make them fields" if is_lost else _HARMLESS
 
 
-def _is_plain_form(sent: Any, received: Any) -> bool:
-    """Report whether an enum's member or a named tuple arrives as plain JSON would deliver it."""
-    if isinstance(sent, Enum):
-        return type(received) in (str, int, float) and sent == received
-    return isinstance(sent, tuple) and type(received) in (list, tuple) and not differ(tuple(sent), received)
+def _is_equivalent(sent: Any, received: Any) -> bool:
+    """Report whether a value of another type is equal, as 0 and `Decimal(0)` are."""
+    if _is_nominal(sent) and _is_nominal(received):
+        return False  # Such values are equal even if their types mean different things.
+    if isinstance(sent, tuple) and type(received) in (list, tuple):
+        return not differ(tuple(sent), received)
+    return (sent == received) is True  # An array compares its elements.
+
+
+def _is_validated_default(model: object, name: str, received: object) -> bool:
+    """Pydantic does not validate a default, so a text can stand for a URL until it is read back."""
+    if not isinstance(model, BaseModel) or name in model.model_fields_set:
+        return False
+    validated = model.model_copy()
+    try:
+        model.__pydantic_validator__.validate_assignment(validated, name, getattr(model, name))
+    except Exception:  # A validator can raise anything.
+        return False
+    return not differ(getattr(validated, name), received)
 
 
 def _write(adapter: Adapter, value: object, **options: Any) -> object:
@@ -221,9 +237,13 @@ def _parts(value: Any) -> Mapping[Any, object]:
 
 
 def _family(value: object) -> object:
-    if isinstance(value, Enum) or hasattr(value, "_fields"):
+    if _is_nominal(value):
         return type(value)
     return next((family for family in _FAMILIES if isinstance(value, family)), type(value))
+
+
+def _is_nominal(value: object) -> bool:
+    return isinstance(value, Enum) or hasattr(value, "_fields")
 
 
 def _is_secret(value: object) -> bool:

@@ -9,6 +9,7 @@ from almanac._core.errors import AlmanacError
 from almanac._core.iterables import collect
 from almanac._core.published import Published
 from almanac._core.signatures import without_flow
+from almanac._events.address import Address
 from almanac._events.events import NewEvent
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
@@ -16,7 +17,7 @@ from almanac._tasks.codec import Codec
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.jobs import AsyncJobs
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.task import AsyncTask, Call, assign_id, check_decorated, events_of
+from almanac._tasks.task import AsyncTask, Call, check_decorated, prepare_batch
 from almanac._workflows.async_flow import AsyncFlow, run_workflow
 
 if TYPE_CHECKING:
@@ -103,20 +104,26 @@ class AsyncQueue:
     async def enqueue_many(self, calls: Iterable[Call[R]] | AsyncIterable[Call[R]]) -> list[AsyncHandle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
         calls = await collect(calls)
-        events = events_of(self._spec, calls)
-        jobs = [assign_id(self._spec, event) for event in events]
-        if len(set(jobs)) < len(jobs):
-            raise ValueError("several jobs cannot share one id")
-        publish = partial(self._spec.client.publish_many, self.name, events)
-        results = await self._spec.use(publish, may_repeat=lambda error: not _has_accepted_unique(events, error))
-        return [
-            AsyncHandle(self._spec.client, job, result.outcome == "duplicate", call._converter)
-            for call, job, result in zip(calls, jobs, results, strict=True)
-        ]
+        batch = prepare_batch(self._spec, calls)
+        return self._handles(calls, batch, await self._publish(list(batch.values())))
 
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. `prune` deletes rules that the code lacks."""
         await self._spec.sync(prune=prune)
+
+    async def _publish(self, events: list[NewEvent]) -> list[bool]:
+        """Report which events are duplicates."""
+        publish = partial(self._spec.client.publish_many, self.name, events)
+        results = await self._spec.use(publish, may_repeat=lambda error: not _has_accepted_unique(events, error))
+        return [result.outcome == "duplicate" for result in results]
+
+    def _handles(
+        self, calls: Iterable[Call[R]], jobs: Iterable[Address], duplicates: Iterable[bool | None]
+    ) -> list[AsyncHandle[R]]:
+        return [
+            AsyncHandle(self._spec.client, job, duplicate, call._converter)
+            for call, job, duplicate in zip(calls, jobs, duplicates, strict=True)
+        ]
 
 
 def _has_accepted_unique(events: list[NewEvent], error: AlmanacError) -> bool:

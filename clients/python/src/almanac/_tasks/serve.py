@@ -19,6 +19,7 @@ from almanac._tasks.format import GROUP
 from almanac._tasks.settings import QueueSpec
 from almanac._worker.answer import encode_result, is_final, storing_result
 from almanac._worker.source import Source
+from almanac._workflows.calls import Reading
 
 J = TypeVar("J", bound=Job)
 
@@ -86,7 +87,7 @@ async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
 
 def run_blocking(queue: QueueSpec, job: Job, shared: AsyncJob) -> object:
     """`job` is the blocking form of `shared`."""
-    with _prepared(queue, job, partial(_call_blocking_task, queue, job, shared), _call_blocking_middleware) as call:
+    with _prepared(queue, job, partial(_call_blocking_task, queue, shared), _call_blocking_middleware) as call:
         return call()
 
 
@@ -140,8 +141,8 @@ async def _call_async_task(queue: QueueSpec, job: AsyncJob) -> object:
     return _result_of(queue, job, converter, await call_async(call, None))
 
 
-def _call_blocking_task(queue: QueueSpec, job: Job, shared: AsyncJob) -> object:
-    call, converter = _bind_task(queue, job)
+def _call_blocking_task(queue: QueueSpec, shared: AsyncJob) -> object:
+    call, converter = _bind_task(queue, shared)
     return _result_of(queue, shared, converter, call_blocking(call, None))
 
 
@@ -155,7 +156,7 @@ def _result_of(queue: QueueSpec, job: AsyncJob, converter: Converter, value: obj
     return result
 
 
-def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Converter]:
+def _bind_task(queue: QueueSpec, job: AsyncJob) -> tuple[Callable[[None], Any], Converter]:
     if not job.task:
         raise GiveUp("the job has no header `task`")
     task = queue.find(job._task_header)
@@ -166,5 +167,12 @@ def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Conve
         raise Snooze(delay)
     if job.is_workflow:  # Its arguments may be in its history.
         return lambda _: task.run(), task.converter
-    args, kwargs = Codec(job.task, task.function, task.converter).load_job(job)
+    codec = Codec(job.task, task.function, task.converter)
+    try:
+        args, kwargs = codec.load_job(job)
+    except GiveUp:
+        if not (job._attempt and job._attempt.steps):
+            raise
+        # A worker of 0.5.0 may have accepted these arguments, and the job has had effects.
+        args, kwargs = codec.with_reading(Reading(is_strict=False)).load_job(job)
     return lambda _: task.run(*args, **kwargs), task.converter

@@ -17,6 +17,7 @@ from almanac._core.warnings import warn_once
 from almanac._events import schedules
 from almanac._events.job import WORKFLOW_PREFIX, Job
 from almanac._events.limits import MAX_DELAY_MS, Limits
+from almanac._events.topics import override_existing, override_policy
 from almanac._tasks.backend import Backend
 from almanac._tasks.conversion import PLAIN, Converter
 from almanac._tasks.cron import check_weekdays
@@ -259,7 +260,7 @@ class QueueSpec:
             raise ValueError(f"attempts must be a whole number from 1 to {_MAX_DELIVERIES:,}, but is {attempts!r}")
         timeout = time_limit(own.get("timeout", self.options.get("timeout")))
         backoff = _stated_backoff(own)
-        policy = _override(_override(_DEFAULT_POLICY, self._policy), backoff)
+        policy = override_policy(override_policy(_DEFAULT_POLICY, self._policy), backoff)
         if policy["backoff_ms"] > policy["backoff_max_ms"]:
             raise ValueError("backoff must not exceed max_backoff")
         if not backoff:
@@ -285,14 +286,14 @@ class QueueSpec:
         return (await self.client._write(api.Events.CreateTopic, create)).topic
 
     async def _open_group(self) -> api.GroupPolicy:
-        policy = api.GroupPolicy(**_override(_DEFAULT_POLICY, self._policy) | self._counts(_ATTEMPTS))
+        policy = api.GroupPolicy(**override_policy(_DEFAULT_POLICY, self._policy) | self._counts(_ATTEMPTS))
         start = api.GroupStart(rule=api.START_RULE_EARLIEST)
         request = api.GroupsCreateRequest(topic=self.name, group=GROUP, start=start, policy=policy, if_not_exists=True)
         return (await self.client._write(api.Groups.Create, request)).group.policy
 
     async def _sync_group(self) -> None:
         existing = await self._open_group()
-        wanted = _override({"backoff_ms": existing.backoff_ms, "backoff_max_ms": existing.backoff_max_ms}, self._policy)
+        wanted = override_existing(existing, self._policy)
         if existing.dead_retention_ms == _OLD_DEAD_RETENTION_MS:
             wanted.setdefault("dead_retention_ms", 0)
         changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}
@@ -340,13 +341,6 @@ class QueueSpec:
             if error.reason != "not_found":
                 raise
             return api.ScheduleDefinition()
-
-
-def _override(policy: dict[str, Any], stated: dict[str, Any]) -> dict[str, Any]:
-    """Apply stated settings. An unstated backoff or maximum yields to the stated one."""
-    backoff = min(policy["backoff_ms"], stated.get("backoff_max_ms", MAX_DELAY_MS))
-    maximum = max(policy["backoff_max_ms"], stated.get("backoff_ms", 0))
-    return policy | {"backoff_ms": backoff, "backoff_max_ms": maximum} | stated
 
 
 def _stated_policy(options: QueueOptions) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from almanac import api
+from almanac._core.effects import check_effect
 from almanac._core.misuse import mark_misuse
 from almanac._core.options import check_options
 from almanac._core.signatures import check_arguments
@@ -26,6 +27,7 @@ from almanac._tasks.settings import QueueSpec, TaskOptions
 from almanac._tasks.signal_or_start import deliver, encode_start
 from almanac._tasks.unset import add_unset
 from almanac._transactions.transaction import AsyncTransaction
+from almanac._workflows.calls import Reading
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -75,9 +77,8 @@ class Call(Generic[R]):
             raise TypeError(self._loss)
         return self._event
 
-    def _load(self, outcome: object, *, strict: bool) -> R | JobError:
-        converter = self._converter if strict else self._converter.lenient()
-        return outcome if isinstance(outcome, JobError) else converter.load_result(outcome)
+    def _load(self, outcome: object, reading: Reading) -> R | JobError:
+        return outcome if isinstance(outcome, JobError) else self._converter.with_reading(reading).load_result(outcome)
 
 
 class BaseTask(Generic[P, R, Tx]):
@@ -145,6 +146,7 @@ class BaseTask(Generic[P, R, Tx]):
         return self._function
 
     def _event(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NewEvent:
+        check_effect("enqueues")
         return self._call(args, kwargs)._checked_event()
 
     def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Call[R]:
@@ -168,7 +170,7 @@ class BaseTask(Generic[P, R, Tx]):
 
     def _prepare_signal_or_start(
         self, name: str, value: object, args: tuple[object, ...], kwargs: dict[str, object]
-    ) -> tuple[Address, Send]:
+    ) -> tuple[Address, NewEvent, Send]:
         """Check and encode everything on the caller's thread, so that a mistake starts no job."""
         if self._header == self.name:
             raise TypeError(f"`signal_or_start` needs a workflow, but {self.name} is a task; use `enqueue`")
@@ -185,7 +187,7 @@ class BaseTask(Generic[P, R, Tx]):
         job = assign_id(self._queue, event, seeded=False)
         signal = records.encode_signal(job.queue, api.EventRef(), name, value)
         signal.start = encode_start(event)
-        return job, partial(deliver, self._queue, job, event, signal)
+        return job, event, partial(deliver, self._queue, job, event, signal)
 
     def __repr__(self) -> str:
         return f"<Task {self.name} of {self._queue.name}>"
@@ -222,13 +224,19 @@ def _add_seed(event: NewEvent, job: Address) -> None:
         event.headers = headers
 
 
-def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
-    events = []
+def prepare_batch(queue: QueueSpec, calls: Iterable[Call[Any]]) -> dict[Address, NewEvent]:
+    """Check the calls of `enqueue_many`, and give each job an ID."""
+    check_effect("enqueues")
+    batch = {}
     for call in calls:
         if not isinstance(call, Call) or call._queue.name != queue.name:
             raise mark_misuse(ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}"))
-        events.append(copy.copy(call._checked_event()))
-    return events
+        event = copy.copy(call._checked_event())
+        job = assign_id(queue, event)
+        if job in batch:
+            raise ValueError("several jobs cannot share one id")
+        batch[job] = event
+    return batch
 
 
 class AsyncTask(BaseTask[P, R, AsyncTransaction]):
@@ -256,7 +264,7 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
         before it has received the signal, the job restarts with them. A workflow that is dead or
         cancelling gets no signal, and the call fails with `workflow_dead` or `workflow_cancelling`.
         """
-        job, send = self._prepare_signal_or_start(name, value, args, kwargs)
+        job, _, send = self._prepare_signal_or_start(name, value, args, kwargs)
         return self._handle(job, await send())
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from almanac import api
 from almanac._core.callbacks import call_async
+from almanac._core.effects import check_effect, check_publish
 from almanac._core.errors import AlmanacError
 from almanac._core.published import EventRef, PublishOutcome
 from almanac._core.values import Duration, Key, MessageId, encode_key, encode_value
@@ -122,6 +123,7 @@ class AsyncTransaction:
 
     def publish(self, topic: str, payload: object = b"", **options: "Unpack[EventOptions]") -> PendingPublish:
         """Publish an event. A duplicate ID does not fail the transaction."""
+        check_publish(options.get("id"))
         return self._publish(topic, NewEvent(payload, **options))
 
     def cancel(
@@ -168,6 +170,7 @@ class AsyncTransaction:
         key: Key | None = None,
     ) -> None:
         """Send a signal to an event's jobs. The commit fails if the event does not exist."""
+        check_effect("sends a signal")
         self._add(api.TxnItem(signal=records.encode_signal(topic, encode_ref(ref, id, key), name, value)))
 
     def _publish(self, topic: str, event: NewEvent) -> PendingPublish:

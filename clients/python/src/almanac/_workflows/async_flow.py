@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from almanac._core.callbacks import call_async, check_handler
 from almanac._core.coroutines import Coroutines, find_unawaited, tracked
+from almanac._core.effects import guarding_effects
 from almanac._core.values import Duration
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._events.records import JobError
@@ -215,7 +216,8 @@ class AsyncFlow(BaseFlow):
 
     async def _run_function(self, function: Callable[["AsyncFlow"], Awaitable[object]]) -> None:
         try:
-            self._end = await call_async(function, self), None
+            with guarding_effects(self._check_effect):
+                self._end = await call_async(function, self), None
         except BaseException as error:
             self._end = None, error
 

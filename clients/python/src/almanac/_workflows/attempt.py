@@ -91,6 +91,7 @@ class Attempt:
                 error = self._find_forgotten(open_calls)
             if error is not None:
                 await self._fail(error, forget)
+            await self._check_skipped_cleanup(forget)
             if self.replay.next_run:
                 self.record.start_next_run(self.replay.next_run)
             self.record.note_success()
@@ -126,8 +127,7 @@ class Attempt:
             raise GiveUp(_STUCK_AFTER_CANCEL if self.replay.cancelled else _STUCK)
         # From the first entry on, a cancel lets the workflow clean up. Generated arguments must be
         # stored before a step can use them.
-        has_unstored_arguments = self.record.arguments and not self.record.has_calls
-        if not self.record.length or has_unstored_arguments:
+        if not self.record.length or self.record.new_arguments:
             await self.record.store_calls()
             return
         # A retried step must not overtake a deadline or a signal that came during its backoff.
@@ -314,13 +314,16 @@ class Attempt:
 
     async def _end_after_cancel(self, forget: list[str]) -> NoReturn:
         """The job ends as cancelled only if the cancel cannot have skipped a cleanup."""
-        if step := self.replay.skipped_step:
-            problem = f'the cancel has skipped "{step}", which may be the cleanup after a failed step'
-            await self._die(RuntimeError(problem), remedies.skipped_step(), forget)
+        await self._check_skipped_cleanup(forget)
         if branch := self.replay.abandoned_branch:
             problem = f'the cancel has skipped the rest of the branch at "{branch}"'
             await self._die(RuntimeError(problem), remedies.abandoned_branch(), forget)
         self.record.answer(api.RecordWrite(action=api.RECORD_ACTION_CANCEL))
+
+    async def _check_skipped_cleanup(self, forget: list[str]) -> None:
+        if call := self.replay.skipped_cleanup:
+            problem = f'the cancel has skipped "{call}", which may be the cleanup after a failed step'
+            await self._die(RuntimeError(problem), remedies.skipped_step(), forget)
 
     async def _die(self, error: Exception, remedy: str, forget: list[str]) -> NoReturn:
         await self.record.forget(forget)

@@ -59,12 +59,23 @@ class NextRun:
         return self
 
 
+@dataclass(slots=True)
+class Reading:
+    """How a converter reads values, and what it has done to them."""
+
+    is_strict: bool = True
+    """If it is false, the converter reads exactly as 0.5.0 did."""
+    differs: bool = False
+    """Whether 0.5.0 would have read one of the values differently."""
+
+
 class WorkflowCodec(Protocol):
     """Converts a workflow's values. It may run validators, so the I/O thread must not call it."""
 
-    def lenient(self) -> "WorkflowCodec": ...
+    def with_reading(self, reading: Reading) -> "WorkflowCodec": ...
     def load_run(self, job: Job, stored: StoredArguments | None) -> _Arguments: ...
-    def pin(self, job: Job, restart: Restart | None, loaded: _Arguments) -> StoredArguments | None: ...
+    def varies(self, job: Job, stored: StoredArguments | None, loaded: _Arguments) -> bool: ...
+    def pin(self, job: Job, stored: StoredArguments | None, loaded: _Arguments) -> StoredArguments | None: ...
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart: ...
     def dump_step(self, call: "StepCall", value: object) -> Outcome: ...
     def load_step(self, call: "StepCall", value: object) -> Any: ...
@@ -90,7 +101,7 @@ class Child(Protocol[R_co]):
     def _event(self) -> NewEvent: ...
     @property
     def _loss(self) -> str: ...
-    def _load(self, outcome: object, *, strict: bool) -> R_co | JobError: ...
+    def _load(self, outcome: object, reading: Reading) -> R_co | JobError: ...
 
 
 @dataclass(slots=True)
@@ -134,8 +145,10 @@ class Call:
     is_wrapped: bool = False
     """Whether the receive's task runs other code around it, which sees the signal in any case."""
     follows_failure: bool = False
-    """Whether a step had failed when the function made this one, and no wait had ended since."""
+    """Whether a step or a child had failed before this call, and no wait had ended since."""
     outcome: Outcome | None = None
+    next_entry: int = 0
+    """The number of the entry after that of the outcome."""
     on_outcome: Callable[[], object] | None = None
 
     @property

@@ -1,11 +1,13 @@
 """What the flows of both clients share: they check arguments, make calls, and read outcomes."""
 
 import contextvars
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from almanac._core.effects import SideEffect
 from almanac._core.signatures import accepts_keyword, rejects_arguments
 from almanac._core.values import Duration, delay_ms, encode_key, time_limit, time_ms
 from almanac._core.verdicts import GiveUp, Suspended
@@ -15,7 +17,7 @@ from almanac._steps import children
 from almanac._worker.failures import calling_frame
 from almanac._workflows import history
 from almanac._workflows.attempt import Attempt
-from almanac._workflows.calls import Call, Cancelled, Child, ChildrenCall, Signal, StepCall
+from almanac._workflows.calls import Call, Cancelled, Child, ChildrenCall, Reading, Signal, StepCall
 from almanac._workflows.children import outcomes_of
 from almanac._workflows.history import Entry
 from almanac._workflows.steps import StepFailure
@@ -32,7 +34,8 @@ class BaseFlow:
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
-        self._codec = attempt.codec if attempt.record.is_strict else attempt.codec.lenient()
+        self._codec = attempt.codec.with_reading(attempt.record.reading)
+        self._thread = threading.get_ident()
         self._job = attempt.job
         self._record = attempt.record
         self._replay = attempt.replay
@@ -84,9 +87,9 @@ class BaseFlow:
 
     def _bind(self, function: Callable[..., R]) -> Callable[[object], R]:
         """Return the function with the arguments of this run. It still needs the flow."""
-        restart = self._record.restart
+        stored = self._record.arguments or self._record.restart
         try:
-            args, kwargs = self._codec.load_run(self._job, self._record.arguments or restart)
+            args, kwargs = self._codec.load_run(self._job, stored)
         except GiveUp as error:
             if not self._record.length:
                 raise
@@ -94,8 +97,12 @@ class BaseFlow:
             raise RuntimeError(
                 f"the workflow has started, so deploy code that accepts its arguments; {error}"
             ) from None
-        if not (self._record.has_calls or self._record.arguments):
-            self._record.arguments = self._codec.pin(self._job, restart, (args, kwargs))
+        is_first = not (self._record.has_calls or self._record.arguments)
+        # Later, a deploy can add a generated default.
+        if is_first or (self._record.reading.is_strict and self._codec.varies(self._job, stored, (args, kwargs))):
+            self._record.new_arguments = self._codec.pin(self._job, stored, (args, kwargs))
+        if self._record.arguments or self._record.new_arguments:
+            self._record.reading.differs = True
         return lambda flow: function(flow, *args, **kwargs)
 
     def _check_return(self, value: object) -> Cancelled | None:
@@ -112,6 +119,19 @@ class BaseFlow:
         """Raise an error unless the workflow's own function is making the call."""
         if self._job._current_step_key():
             raise RuntimeError("a step's function must not make calls of the flow, because a replay skips it")
+
+    def _check_effect(self, effect: SideEffect) -> None:
+        # Other threads, such as that of the logging handlers, only have a copy of the context.
+        if self._thread != threading.get_ident() or self._job._current_step_key():
+            return
+        if effect == "enqueues":
+            remedy = 'write flow.step("name", lambda: task.enqueue(...).id), or use flow.run_all'
+        elif self._record.reading.is_strict:
+            remedy = "move the call into the function of a flow.step"
+        else:
+            return  # 0.5.0 has begun this run, and has given no warning.
+        self._note_misuse(f"the workflow {effect} outside a step, which every replay would repeat; {remedy}")
+        raise Suspended
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
@@ -180,9 +200,12 @@ class BaseFlow:
         if not (isinstance(call, StepCall) and call.outcome.get("converted")):
             return value
         try:
-            return self._codec.load_step(call, value)
+            return self._codec.with_reading(self._reading_of(call)).load_step(call, value)
         except Exception as error:
             self._replay.reject_value(call, error)
+
+    def _reading_of(self, call: Call) -> Reading:
+        return Reading(is_strict=False) if self._replay.has_passed_leniently(call) else self._record.reading
 
     def _new_sleep(self, name: str, duration: Duration) -> Call:
         records.check_name(name)
@@ -234,7 +257,13 @@ class BaseFlow:
     def _results_of(self, call: ChildrenCall, calls: Sequence[Child[R]]) -> list[R | JobError]:
         call.check_cancel()
         pairs = zip(calls, outcomes_of(call, self._replay), strict=True)
-        return [child._load(outcome, strict=self._record.is_strict) for child, outcome in pairs]
+        reading = self._reading_of(call)
+        try:
+            return [child._load(outcome, reading) for child, outcome in pairs]
+        except Exception as error:
+            if self._replay.has_passed_leniently(call):
+                raise  # Under 0.5.0, the function could catch this, and it has continued.
+            self._replay.reject_value(call, error)
 
     def _set_progress(self, value: object) -> None:
         is_current = self._replay.caught_up or self._job._current_step_key()  # A replay must not set it back.

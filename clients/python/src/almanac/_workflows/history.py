@@ -10,6 +10,7 @@ T = TypeVar("T")
 
 VERSION = 1
 _RESTART_VERSION = 2  # A worker that knows no restarts would use the job's first arguments.
+STRICT_VERSION = 3  # It means the same as 1, but keeps off 0.5.0, which would read other values.
 MAX_ENTRIES = 1000
 MAX_BYTES = 4 * 1024 * 1024
 MAX_MESSAGE_BYTES = 4096
@@ -90,13 +91,14 @@ def name_of(number: int) -> str:
     return f"#{number}"
 
 
-def version_for(entry: Entry) -> int:
-    return _RESTART_VERSION if entry.get("restart") else VERSION
+def is_supported(entry: Entry) -> bool:
+    return entry.get("version") in ([_RESTART_VERSION] if entry.get("restart") else [VERSION, STRICT_VERSION])
 
 
-def encode(entry: Entry) -> bytes:
+def encode(entry: Entry, version: int = VERSION) -> bytes:
     fields = {name: value for name, value in entry.items() if value}
-    return encode_json("an entry of the history", {"version": version_for(entry), **fields})
+    version = _RESTART_VERSION if entry.get("restart") else version
+    return encode_json("an entry of the history", {"version": version, **fields})
 
 
 def fitting(entry: Entry, items: Iterable[T]) -> list[T]:

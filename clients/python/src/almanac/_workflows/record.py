@@ -14,7 +14,7 @@ from almanac._events import records
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._workflows import history, remedies
-from almanac._workflows.calls import NextRun
+from almanac._workflows.calls import NextRun, Reading
 from almanac._workflows.history import Entry, Outcome, Restart, StoredArguments
 from almanac._workflows.replay import Replay
 
@@ -37,10 +37,12 @@ class Record:
         """How this run began, unless it is the first."""
         self.has_calls = False
         """Whether the history has a call of this run."""
-        self.is_strict = True
-        """It is false if 0.5.0 has begun the run, which must keep the values that it had."""
+        self.reading = Reading()
+        """It is not strict if 0.5.0 has begun the run, which must keep the values that it had."""
         self.arguments: StoredArguments | None = None
-        """They replace the run's own, and are stored with its first calls."""
+        """The last ones that the history has. They replace the run's own."""
+        self.new_arguments: StoredArguments | None = None
+        """The next entry stores them."""
         self.signals: Sequence[api.JobStep] = ()
         self.signal_count = 0
         """It can exceed the number of signals that have been loaded."""
@@ -68,7 +70,7 @@ class Record:
         await self._read_all()
         while step := self.io.steps.get(history.name_of(self.length)):
             entry = records.decode(step.value)
-            if entry.get("version") != history.version_for(entry):
+            if not history.is_supported(entry):
                 self._postpone(f"its history has the version {entry.get('version')}; upgrade this worker's package")
             if restart := entry.get("restart"):
                 self.restart = restart
@@ -111,14 +113,12 @@ class Record:
     def new_entry(self) -> Entry:
         """Return what the next entry must have."""
         retrying = {call: count for call, count in self.failures.items() if call in self._replay.open}
-        entry = Entry(began=self._replay.began, retrying=retrying)
-        if self.has_calls:
-            return entry
-        return Entry(strict=True, arguments=self.arguments or {}) | entry
+        began = self._replay.began
+        return Entry(strict=bool(began), arguments=self.new_arguments or {}, began=began, retrying=retrying)
 
     async def store_calls(self) -> None:
         """Store the calls and the failed steps that the history lacks, if there are any."""
-        while self._replay.began or self._has_unlisted_failures():
+        while self._replay.began or self.new_arguments or self._has_unlisted_failures():
             entry = self.new_entry()
             calls = entry.pop("began")
             entry["began"] = history.fitting(entry, calls) or calls
@@ -146,7 +146,7 @@ class Record:
     async def append(self, entry: Entry) -> None:
         if "forget" not in entry:
             self.check_room()
-        encoded = _encode(entry)
+        encoded = self._encode(entry)
         store = self._store_after_timeout if self.job._timeout_error else self.io.store
         self._accept(await store(history.name_of(self.length), encoded), [encoded])
 
@@ -158,7 +158,7 @@ class Record:
         written = []  # After a lost response, the stored entry may be that of an earlier run.
 
         async def run(tx: AsyncTransaction) -> bytes:
-            written.append(_encode(self.new_entry() | await body(tx)))
+            written.append(self._encode(self.new_entry() | await body(tx)))
             return written[-1]
 
         self._accept(await self.job._commit(self.io, history.name_of(self.length), run), written)
@@ -238,8 +238,10 @@ class Record:
         self._last_entry = entry
         if entry.get("began") and not self.has_calls:
             self.has_calls = True
-            self.is_strict = entry.get("strict", False)
-        self.arguments = self.arguments or entry.get("arguments")  # A rewind can leave them without calls.
+            self.reading.is_strict = entry.get("strict", False)
+        if arguments := entry.get("arguments"):
+            self.arguments = arguments
+            self.new_arguments = None
         self._replay.add(entry)
         self.not_before.update(entry.get("notBefore", {}))
         for outcome in entry.get("outcomes", ()):
@@ -249,16 +251,15 @@ class Record:
         logger.warning("%r is snoozed for %d s, because %s", self.job, _UNSUPPORTED_DELAY, reason)
         raise Snooze(_UNSUPPORTED_DELAY)
 
-
-def _encode(entry: Entry) -> bytes:
-    outcomes = entry.get("outcomes", [])
-    for outcome in outcomes:  # A step that ends in this entry is no longer retrying.
-        if outcome.get("cancel"):
-            entry["retrying"].clear()
-        else:
-            entry["retrying"].pop(outcome["call"], None)
-    encoded = history.encode(entry)
-    if len(encoded) > records.MAX_VALUE_BYTES:
-        what = f'the outcome of "{outcomes[0].get("call")}"' if outcomes else "an entry of the history"
-        raise GiveUp(f"{what} has {len(encoded)} bytes, but the limit is {records.MAX_VALUE_BYTES}")
-    return encoded
+    def _encode(self, entry: Entry) -> bytes:
+        outcomes = entry.get("outcomes", [])
+        for outcome in outcomes:  # A step that ends in this entry is no longer retrying.
+            if outcome.get("cancel"):
+                entry["retrying"].clear()
+            else:
+                entry["retrying"].pop(outcome["call"], None)
+        encoded = history.encode(entry, history.STRICT_VERSION if self.reading.differs else history.VERSION)
+        if len(encoded) > records.MAX_VALUE_BYTES:
+            what = f'the outcome of "{outcomes[0].get("call")}"' if outcomes else "an entry of the history"
+            raise GiveUp(f"{what} has {len(encoded)} bytes, but the limit is {records.MAX_VALUE_BYTES}")
+        return encoded

@@ -49,8 +49,8 @@ class Replay:
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
         self.cleanup_failed = False
-        self.skipped_step = ""
-        """The first step that the cancel has skipped, although it may clean up after a failure."""
+        self.skipped_cleanup = ""
+        """The first call that the cancel has skipped, although it may clean up after a failure."""
         self.abandoned_branch = ""
         """The first call after the cancel whose branch cannot continue."""
         self.permanent_failures: list[str] = []
@@ -59,7 +59,7 @@ class Replay:
         """Once it is set, the attempt ends with it, whatever the function does."""
         self.remedy = ""
         """It follows the verdict in the job's error."""
-        self._after_failure = False  # whether a step has failed since the end of the last wait
+        self._after_failure = False  # whether a step or a child has failed since the end of the last wait
         self._entries: list[Entry] = []
         self._entered = 0  # the number of entries whose calls have been checked
         self._past = 0  # the number of entries up to the last one with a call
@@ -141,13 +141,13 @@ class Replay:
             self._last_receipt = None
         if call.names and call.id not in self._stored:
             self._reject_after_stranded(call)
+        if self.ignores_cancel(call):
+            problem = f'the workflow was cancelled, but continues with "{call.id}"'
+            self.halt(GiveUp(problem), remedies.ignored_cancel(is_step=isinstance(call, StepCall)))
         if self._is_new_in_past(call):
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
             stored, _ = self._next_stored()
             self._mismatch(f'calls "{call.id}", which its history lacks before "{stored}"', handled)
-        if self.ignores_cancel(call):
-            problem = f'the workflow was cancelled, but continues with "{call.id}"'
-            self.halt(GiveUp(problem), remedies.ignored_cancel(is_step=isinstance(call, StepCall)))
         if isinstance(call, ChildrenCall):
             self._check_children(call)
         call.follows_failure = self._after_failure
@@ -166,8 +166,8 @@ class Replay:
         call.outcome = Outcome(cancel=True)
 
     def _note_skipped(self, call: Call) -> None:
-        if isinstance(call, StepCall) and call.follows_failure:
-            self.skipped_step = self.skipped_step or call.id
+        if isinstance(call, StepCall | ChildrenCall) and call.follows_failure:
+            self.skipped_cleanup = self.skipped_cleanup or call.id
 
     def abandon_branch(self, call: Call) -> None:
         self.abandoned_branch = self.abandoned_branch or call.id
@@ -225,6 +225,13 @@ class Replay:
         """Report whether a step's value is stored, even if the function has not seen it."""
         outcomes = (outcome for entry in self._entries for outcome in entry.get("outcomes", ()))
         return any(outcome.get("call") == call.id and "error" not in outcome for outcome in outcomes)
+
+    def has_passed_leniently(self, call: Call) -> bool:
+        """Report whether a worker of 0.5.0 has read a call's outcome, and has continued."""
+        for entry in self._entries[call.next_entry :]:
+            if entry.get("began"):
+                return not entry.get("strict")
+        return False
 
     def is_new(self, call: Call) -> bool:
         return call.id not in self._stored
@@ -299,6 +306,9 @@ class Replay:
             return
         if "error" in outcome:
             self._after_failure = True
+        elif isinstance(call, ChildrenCall):
+            statuses = {result["status"] for result in self.collected[call.id].values()}
+            self._after_failure = not statuses <= {"succeeded", "too_large"}
         elif not isinstance(call, StepCall):
             self._after_failure = False
         self._close(call, outcome)
@@ -306,6 +316,7 @@ class Replay:
     def _close(self, call: Call, outcome: Outcome) -> None:
         del self.open[call.id]
         call.outcome = outcome
+        call.next_entry = self._entered
         if "error" in outcome and not call.cancellable:
             self.cleanup_failed = True
         if call.on_outcome:

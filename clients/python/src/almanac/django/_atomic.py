@@ -1,42 +1,20 @@
-"""Makes the calls of references and handles depend on the commit of Django's `atomic()`."""
+"""The client, queues, tasks and handles whose calls commit with Django's `atomic()`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections
 
-from almanac import Handle, Task, Transaction, api
+from almanac import Almanac, AlmanacError, Call, Handle, NewEvent, Queue, Task, Transaction, api
+from almanac._core.values import Duration
 from almanac._events import records
-from almanac._tasks.database import Statement
+from almanac._events.address import Address
+from almanac._tasks import outbox
+from almanac._tasks.database import execute
 from almanac._tasks.handle import AsyncHandle
-from almanac._tasks.task import Send
-
-T = TypeVar("T")
-
-
-def when_committed(action: Callable[[], T], outbox: str | None = None) -> T | None:
-    """Call a function once all open transactions have committed. Return its value if that is now.
-
-    A function that writes to the database `outbox` joins the transaction of that, if it has one.
-    """
-    waiting = {connection.alias for connection in connections.all(initialized_only=True) if _is_atomic(connection)}
-    if not waiting or outbox in waiting:
-        return action()
-
-    def note_commit(alias: str) -> None:
-        waiting.remove(alias)
-        if not waiting:
-            action()
-
-    for alias in waiting:
-        connections[alias].on_commit(partial(note_commit, alias))
-    return None
-
-
-def _is_atomic(connection: Any) -> bool:
-    """The blocks of a `TestCase` never commit, and are not part of the code under test."""
-    return any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+from almanac._tasks.queue import AsyncQueue
+from almanac.django._commits import find_uncommitted, send_when_committed, when_committed
 
 
 class AtomicHandle(Handle[Any]):
@@ -45,6 +23,15 @@ class AtomicHandle(Handle[Any]):
     def __init__(self, handle: AsyncHandle[Any], outbox: str | None) -> None:
         super().__init__(handle)
         self._outbox = outbox
+
+    def result(self, timeout: Duration | None = None) -> Any:
+        if find_uncommitted(self._async._job):
+            raise AlmanacError(
+                "invalid_argument",
+                f"cannot wait for the job {self} inside the transaction whose commit sends it",
+                "wait after atomic(); with ATOMIC_REQUESTS, decorate the view with transaction.non_atomic_requests",
+            )
+        return super().result(timeout)
 
     def cancel(self, *, force: bool = False, transaction: Transaction | None = None, **options: Any) -> Any:
         cancel = partial(super().cancel, force=force, transaction=transaction, **options)
@@ -71,24 +58,59 @@ class AtomicTask(Task[..., Any]):
     """A reference. One that states its `transaction` or `database` uses only that."""
 
     _outbox: str | None = None
+    _on_sent: Callable[[Address], object] | None = None
 
-    def enqueue(self, /, *args: Any, **kwargs: Any) -> AtomicHandle:
+    def enqueue(self, /, *args: Any, **kwargs: Any) -> Handle[Any]:
         task = self
         # The outbox has no unique jobs.
         if self._outbox and not (self._transaction or self._database or self._options.get("unique")):
             task = self.using(database=connections[self._outbox])
-        return AtomicHandle(Task.enqueue(task, *args, **kwargs)._async, self._outbox)
+        return Task.enqueue(task, *args, **kwargs)
 
-    def signal_or_start(self, name: str, value: object, /, *args: Any, **kwargs: Any) -> AtomicHandle:
-        return AtomicHandle(super().signal_or_start(name, value, *args, **kwargs)._async, self._outbox)
+    def _send(self, job: Address, event: NewEvent, send: Callable[[], bool | None]) -> AtomicHandle:
+        def send_and_report() -> bool | None:
+            duplicate = send()
+            if self._on_sent:
+                self._on_sent(job)
+            return duplicate
 
-    def _send(self, send: Send) -> bool | None:
-        send_now = partial(super()._send, send)
-        return send_now() if self._transaction else when_committed(send_now)
-
-    def _execute(self, statement: Statement) -> None:
-        execute_now = partial(super()._execute, statement)
-        if self._outbox and self._database is connections[self._outbox]:
-            when_committed(execute_now, self._outbox)
+        uses_outbox = self._outbox and self._database is connections[self._outbox]
+        if uses_outbox or not (self._transaction or self._database):
+            alias = self._outbox if uses_outbox else None
+            duplicate = send_when_committed(self._queue.client, {job: event}, send_and_report, alias)
         else:
-            execute_now()
+            duplicate = send_and_report()
+        return AtomicHandle(self._handle(job, duplicate), self._outbox)
+
+
+class AtomicQueue(Queue):
+    def __init__(self, queue: AsyncQueue, outbox: str | None) -> None:
+        super().__init__(queue)
+        self._outbox = outbox
+
+    def enqueue_many(self, calls: Iterable[Call[Any]]) -> list[Handle[Any]]:
+        return [AtomicHandle(handle._async, self._outbox) for handle in super().enqueue_many(calls)]
+
+    def _new_task(self, name: str, function: Callable[..., Any] | None, *, workflow: bool = False) -> AtomicTask:
+        task = AtomicTask(self._spec, name, function, workflow=workflow)
+        task._outbox = self._outbox
+        return task
+
+    def _send(self, batch: Mapping[Address, NewEvent]) -> Sequence[bool | None]:
+        unknown = [None] * len(batch)
+        if not self._outbox or any(event.unique for event in batch.values()):
+            return send_when_committed(self._spec.client, batch, partial(super()._send, batch)) or unknown
+        for job, event in batch.items():
+            write = partial(execute, connections[self._outbox], outbox.publish(job.queue, event))
+            send_when_committed(self._spec.client, {job: event}, write, self._outbox)
+        return unknown
+
+
+class AtomicClient(Almanac):
+    _outbox: str | None = None
+
+    def queue(self, name: str, **options: Any) -> AtomicQueue:
+        return AtomicQueue(self._async.queue(name, **options), self._outbox)
+
+    def handle(self, text: str) -> AtomicHandle:
+        return AtomicHandle(self._async.handle(text), self._outbox)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
@@ -13,13 +13,14 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from almanac import Almanac, AlmanacError, AsyncHandle, Handle
+from almanac import AlmanacError, AsyncHandle, Handle
 from almanac import Task as AlmanacTask
 from almanac._events.address import Address
 from almanac._tasks.conversion import Converter, JsonArguments
 from almanac._tasks.format import GROUP
 from almanac.django import _results
-from almanac.django._atomic import AtomicHandle, AtomicTask, when_committed
+from almanac.django._atomic import AtomicClient, AtomicHandle, AtomicTask
+from almanac.django._commits import find_uncommitted
 from almanac.django._discovery import check_findable
 from almanac.django._withdrawn import withdrawn_task
 from almanac.django._workflows import workflow_of
@@ -29,7 +30,7 @@ T = TypeVar("T")
 _OPTIONS = "CLIENT", "OUTBOX", "QUEUES", "TASKS"
 
 # Django creates a backend for each thread and each asynchronous context. They share their client.
-_clients: dict[str, Almanac] = {}
+_clients: dict[str, AtomicClient] = {}
 
 
 class AlmanacBackend(BaseTaskBackend):
@@ -61,13 +62,17 @@ class AlmanacBackend(BaseTaskBackend):
             )
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        handle = self.reference(task).enqueue(*args, **kwargs)
-        result = _results.new(task, handle.id, args, kwargs)
-        when_committed(partial(task_enqueued.send, type(self), task_result=result), self.outbox)
-        return result
+        def announce(job: Address) -> None:
+            task_enqueued.send(type(self), task_result=result_of(job.id))
+
+        # The signal can come at the commit, and must not show later changes of the arguments.
+        result_of = partial(_results.new, task, args=normalize_json(args), kwargs=normalize_json(kwargs))
+        reference = self._reference(task)
+        reference._on_sent = announce
+        return result_of(reference.enqueue(*args, **kwargs).id)
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Return a job's result, unless the job is not sent yet, was rolled back or has expired.
+        """Return a job's result, unless another thread has yet to commit it, or it is gone.
 
         `errors` has only the last error, cut to 1,024 bytes, and is empty after a success. Only a
         success has `started_at`, `last_attempted_at` and a worker's name. `task` has no
@@ -80,7 +85,7 @@ class AlmanacBackend(BaseTaskBackend):
         """
         job = self._address(result_id)
         # In the other order, the relay could move the job between the two lookups.
-        result = self._find_in_outbox(job) or self._find_in_almanac(job)
+        result = self._find_uncommitted(job) or self._find_in_outbox(job) or self._find_in_almanac(job)
         if not result:
             raise TaskResultDoesNotExist(result_id)
         return result
@@ -101,24 +106,27 @@ class AlmanacBackend(BaseTaskBackend):
 
         Its jobs commit with `atomic()`, like those of `enqueue`, but it sends no `task_enqueued`.
         """
+        return self._reference(task)
+
+    def _reference(self, task: Task) -> AtomicTask:
         self.validate_task(task)
         check_findable(task)  # Django also validates a task while its module is still being imported.
         at = task.run_after
         if at and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())
-        queue = self.client.queue(task.queue_name)._spec
-        reference = AtomicTask(queue, task.module_path, None, workflow=bool(workflow_of(task)))
-        reference._outbox = self.outbox
+        queue = self.client.queue(task.queue_name)
+        reference = queue._new_task(task.module_path, None, workflow=bool(workflow_of(task)))
         reference._converter = _DjangoValues()
         return reference.using(at=at)
 
-    def _new_client(self) -> Almanac:
+    def _new_client(self) -> AtomicClient:
         try:
             if unknown := self.options.keys() - _OPTIONS:
                 raise ValueError(f"there is no option {min(unknown)!r}; the options are {', '.join(_OPTIONS)}")
             if self.outbox and (self.outbox not in connections or connections[self.outbox].vendor != "postgresql"):
                 raise ValueError("OUTBOX must be the alias of a PostgreSQL database")
-            client = Almanac(**self.options.get("CLIENT", {}))
+            client = AtomicClient(**self.options.get("CLIENT", {}))
+            client._outbox = self.outbox
             for name, options in self.options.get("QUEUES", {}).items():
                 if not self._has_queue(name):
                     raise ValueError(f"the queue {name!r} is not in the backend's QUEUES")
@@ -137,6 +145,12 @@ class AlmanacBackend(BaseTaskBackend):
         if not job or not self._has_queue(job.queue):
             raise TaskResultDoesNotExist(result_id)
         return job
+
+    def _find_uncommitted(self, job: Address) -> TaskResult | None:
+        event = find_uncommitted(job)
+        if not (event and event.headers):
+            return None
+        return _results.rebuild(self.alias, job, cast(str, event.headers["task"]), cast(bytes, event.payload))
 
     def _find_in_outbox(self, job: Address) -> TaskResult | None:
         if not self.outbox:

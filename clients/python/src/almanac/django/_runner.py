@@ -49,7 +49,7 @@ def load(alias: str, names: Sequence[str] | None) -> tuple[AlmanacBackend, list[
     middleware = backend.client._async._middleware
     if _like_a_request not in middleware:
         middleware.insert(0, _like_a_request)
-    queues = [backend.client.queue(name) for name in names]
+    queues: list[Queue] = [backend.client.queue(name) for name in names]
     for queue in queues:
         if not queue._spec.discover:
             _declare_tasks(backend, queue)
