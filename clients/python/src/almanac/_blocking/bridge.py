@@ -197,6 +197,17 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Cal
     return adapted
 
 
+def checked(check: Callable[..., None], method: Callable[P, T]) -> Callable[P, T]:
+    """Pass a method's keyword arguments to `check` first, on the calling thread."""
+
+    @functools.wraps(method)
+    def adapted(*args: P.args, **kwargs: P.kwargs) -> T:
+        check(**kwargs)
+        return method(*args, **kwargs)
+
+    return adapted
+
+
 def iterating(
     method: Callable[Concatenate[A, P], AsyncGenerator[T, None]], step: int = 1
 ) -> Callable[Concatenate[Wrapper[A], P], Generator[T, None, None]]:

@@ -9,19 +9,18 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from almanac._blocking.bridge import Wrapper, blocking, iterating, run, run_with_callback
+from almanac._blocking.bridge import Wrapper, blocking, checked, iterating, run, run_with_callback
 from almanac._blocking.job import BlockingJob, Transaction
 from almanac._blocking.tasks import Handle, Queue
 from almanac._blocking.threads import ThreadPool
 from almanac._client import AsyncAlmanac
 from almanac._core.callbacks import check_handler, mark_transactional
 from almanac._core.effects import check_effect, check_publish
-from almanac._core.published import EventRef, Published
-from almanac._core.values import Duration, Key, MessageId
+from almanac._core.published import Published
+from almanac._core.values import Duration
 from almanac._core.verdicts import JobLost, is_interruption
-from almanac._events.events import EventOptions, NewEvent
+from almanac._events.events import NewEvent
 from almanac._events.job import Job
-from almanac._events.records import SignalOutcome
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
 from almanac._tasks.settings import QueueOptions, QueueSpec
@@ -110,6 +109,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
     create_topic = blocking(AsyncAlmanac.create_topic)
     create_group = blocking(AsyncAlmanac.create_group)
 
+    publish = checked(lambda id=None, **_: check_publish(id), blocking(AsyncAlmanac.publish))
     cancel = blocking(AsyncAlmanac.cancel)
     reschedule = blocking(AsyncAlmanac.reschedule)
     get_event = blocking(AsyncAlmanac.get_event)
@@ -117,6 +117,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
 
     result = blocking(AsyncAlmanac.result)
     get_job = blocking(AsyncAlmanac.get_job)
+    send_signal = checked(lambda **_: check_effect("sends a signal"), blocking(AsyncAlmanac.send_signal))
 
     put_schedule = blocking(AsyncAlmanac.put_schedule)
     get_schedule = blocking(AsyncAlmanac.get_schedule)
@@ -128,11 +129,6 @@ class Almanac(Wrapper[AsyncAlmanac]):
     call = blocking(AsyncAlmanac.call)
     stream = iterating(AsyncAlmanac.stream)
 
-    def publish(self, topic: str, payload: object = b"", **options: "Unpack[EventOptions]") -> Published:
-        """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
-        check_publish(options.get("id"))
-        return run(self._async.publish(topic, payload, **options))
-
     def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
         """Publish up to 10,000 events in one request.
 
@@ -142,23 +138,6 @@ class Almanac(Wrapper[AsyncAlmanac]):
         for event in events:
             check_publish(event.id)
         return run(self._async.publish_many(topic, events))
-
-    def send_signal(
-        self,
-        topic: str,
-        name: str,
-        value: object = None,
-        *,
-        ref: EventRef | None = None,
-        id: MessageId | None = None,
-        key: Key | None = None,
-    ) -> SignalOutcome:
-        """Store a value once for an event's jobs, and wake a workflow that waits for it.
-
-        It fails with `invalid_argument` if the event is cancelled, or all groups have finished it.
-        """
-        check_effect("sends a signal")
-        return run(self._async.send_signal(topic, name, value, ref=ref, id=id, key=key))
 
     def transaction(self, function: Callable[[Transaction], T]) -> T:
         """Run a function in a serializable transaction, on this thread, and return its result.
