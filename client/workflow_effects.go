@@ -13,7 +13,7 @@ func checkEffect(ctx context.Context, verb, name string) error {
 	if a := workflow.OfGoroutine(); a != nil {
 		return a.RefuseEffect(verb, name)
 	}
-	// The function may have started this goroutine. So may a step, which can use the flow's context.
+	// The function may have started this goroutine, unless a step has, with the flow's context.
 	flow, inFlow := ctx.Value(flowKey{}).(*Flow)
 	if inFlow && ctx.Value(stepKey{}) == nil && !flow.attempt.InStep() {
 		return flow.attempt.RefuseEffect(verb, name)

@@ -42,6 +42,15 @@ const (
 		'began':[{'call':'transaction refund','at':2}],'outcomes':[{'call':'transaction refund','end':3}]`
 )
 
+func TestRewindKeepsVersionsAndDropsEntriesWithoutCalls(t *testing.T) {
+	first := []byte(`{"version":3,"strict":true,"began":[{"call":"step a","at":1}]}`)
+	second := []byte(`{"version":3,"strict":true,"began":[{"call":"step b","at":2}]}`)
+	plan, refusal := (&Rewind{From: "b"}).Plan([][]byte{first, second})
+	if refusal != nil || plan.Keep != 1 || len(plan.Entries) != 1 {
+		t.Errorf("got the plan %+v and the refusal %v", plan, refusal)
+	}
+}
+
 func TestRewindPlansTheRemainingHistory(t *testing.T) {
 	for name, c := range map[string]struct {
 		history string

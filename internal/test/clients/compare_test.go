@@ -69,7 +69,7 @@ func (c *comparison) compareLastRun(
 	job randomJob, record *almanacv1.JobRecord, entries []*history.Entry,
 ) (result string, err error) {
 	revivals := dropForgotten(entries)
-	want, err := c.follow(job, entries, strings.Contains(record.Error, continuesWith))
+	want, err := c.follow(job, entries)
 	if err != nil {
 		return program.FailedChild, err
 	}
@@ -95,7 +95,13 @@ func (c *comparison) compareStop(
 		isNamed := func(call string) bool { return strings.Contains(record.Error, naming(cause, call)) }
 		return record.Status == dead && slices.ContainsFunc(calls, isNamed)
 	}
-	refused := diesOf(continuesWith, want.Refused)
+	// TypeScript cleans up after a refused call. A failure of that cleanup is the job's error, and a
+	// worker of 0.5.0 that continues it finds the refused call missing from the history.
+	cleanupFailed := slices.ContainsFunc(program.Failures(want.Err), func(f *program.Failure) bool {
+		return f.Cleanup && record.Status == dead && strings.Contains(record.Error, f.Message)
+	})
+	mismatched := c.hasReleasedWorkers && strings.Contains(record.Error, "its history") && diesOf("", want.Refused)
+	refused := diesOf(continuesWith, want.Refused) || (len(want.Refused) > 0 && cleanupFailed) || mismatched
 	endsQuietly := want.Done() && (want.Err == nil || want.EndsCancelled())
 	skipped := endsQuietly && diesOf(hasSkipped, want.Skipped)
 	switch {
@@ -154,10 +160,9 @@ func dropForgotten(entries []*history.Entry) (revivals int) {
 }
 
 // follow gives a reference the order of a history's outcomes, but none of their values or errors.
-// If the job has died of a refused call, its function may have continued without that call.
-func (c *comparison) follow(job randomJob, entries []*history.Entry, refused bool) (*program.Reference, error) {
+func (c *comparison) follow(job randomJob, entries []*history.Entry) (*program.Reference, error) {
 	want := program.Start(job.Job, job.signals, func(child program.Job) string { return c.results[child.Path] })
-	want.Rejects = func(call string) bool { return refused && !hasCall(entries, call) }
+	want.Rejects = func(call string) bool { return !hasCall(entries, call) }
 	mayCancel := job.cancelAfter > 0
 	for _, entry := range entries {
 		if published := entry.Published; published != nil {

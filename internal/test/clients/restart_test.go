@@ -106,7 +106,7 @@ func (c *comparison) compareErasedRun(
 ) (unread []program.Signal, err error) {
 	entries := append(c.entries(record), new(history.Entry)) // The run has continued.
 	revivals := dropForgotten(entries)
-	want, err := c.follow(job, entries, false)
+	want, err := c.follow(job, entries)
 	if err != nil {
 		return nil, err
 	}

@@ -32,7 +32,7 @@ type Reference struct {
 	Err    error // ErrCancelled, a Failure, or several of those
 	// Mended has the names of the steps that succeed, whatever their statements say.
 	Mended map[string]bool
-	// Refused has the cancellable calls that have followed the cancel. The first makes the job dead.
+	// Refused has the cancellable calls that follow the cancel. The first makes the job dead.
 	Refused []string
 	// Rejects selects the refused calls that throw ErrCancelled, as in TypeScript. The others stay
 	// open, as with a worker of 0.5.0. It may be nil.
