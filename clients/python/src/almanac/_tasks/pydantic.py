@@ -49,7 +49,7 @@ class _ByAnnotation(Converter):
         self._adapters: dict[str, Adapter | None] = {}
         self._readers: dict[str, Reader] = {}
         self._checked_for_future: set[str] = set()
-        self._reading = Reading()
+        self._reading = Reading(differs=True)  # Only a workflow needs the comparison, and brings its own.
 
     def check(self) -> None:
         # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
@@ -199,7 +199,7 @@ class _ByAnnotation(Converter):
 
     def _read(self, adapter: Adapter, reader: Reader, value: object) -> object:
         prepared = reader.prepare(value) if self._reading.is_strict else value
-        self._reading.differs |= prepared is not value and prepared != value
+        self._reading.differs = self._reading.differs or prepared != value
         return load(adapter, prepared)
 
     def _describe(self, name: str) -> str:
