@@ -28,7 +28,7 @@ const (
 //	backlogged, drained  asked       its turn begins
 //	asked                backlogged  it has used all its credits
 //	asked                idle        it has no more events, or is too slow
-//	idle                 drained     it has used all its credits
+//	idle                 drained     it has used all its credits, or is given an event back
 //	backlogged           drained     it has used the credit that it got when it was split off
 type supply uint8
 
@@ -186,6 +186,9 @@ func (r *rangeSubscription) checkTurn() {
 func (r *rangeSubscription) noteForecast(forecast session.Forecast) {
 	if !r.asked() || forecast == session.OutOfCredits {
 		return
+	}
+	if forecast == session.OutOfEvents && r.machine.HasUnsentReturns() {
+		return // The next refresh gives the leader events that this forecast has not counted.
 	}
 	s := r.sub
 	if forecast == session.MoreEvents && r.turn.rechecks < maxRechecks {

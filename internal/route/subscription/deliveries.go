@@ -111,10 +111,19 @@ func (s *Subscription) returnSurplus() {
 			break
 		}
 		b.free(q.bytes)
-		q.from.machine.Return(q.number)
-		q.from.poke()
+		q.from.giveBack(q.number)
 	}
 	b.dropFirst(n)
+}
+
+// giveBack returns a buffered delivery to the group. The range then has an event again, so a poll
+// must ask it before it passes on to a later group. The caller must hold sub.mu.
+func (r *rangeSubscription) giveBack(number uint64) {
+	r.machine.Return(number)
+	if r.supply == supplyIdle {
+		r.supply = supplyDrained
+	}
+	r.poke()
 }
 
 // discardBuffered returns the range's buffered deliveries to the group, because its session ends.

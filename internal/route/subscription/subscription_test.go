@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -232,6 +233,34 @@ func TestDeliveryWithoutCreditIsReturnedAfterHold(t *testing.T) {
 		}
 		if own := s.ranges[0].machine; own.Ended() || own.HasUnsentReturns() || s.ranges[1].machine.Ended() {
 			t.Fatal("the client's own was given back, or a session is to end")
+		}
+	})
+}
+
+// A poll passes on to a later group unless it expects deliveries.
+func TestReturnedDeliveryIsExpectedAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, _, hand := newManager(t)
+		s, leaders := subscription(m, 1)
+		r := s.ranges[0]
+		s.Grant(1)
+		r.grant(2)
+		leaders[0].send(2)
+		next(t, s)
+		hand.Advance(prefetchHold)
+		s.returnSurplus()
+		s.Grant(1)
+		if !s.expectsDeliveries() {
+			t.Fatal("the range counts as empty, although it was given an event back")
+		}
+		r.noteForecast(session.OutOfEvents)
+		if !s.expectsDeliveries() {
+			t.Fatal("a forecast from before the return has ended the turn")
+		}
+		leaders[0].credits()
+		r.noteForecast(session.OutOfEvents)
+		if s.expectsDeliveries() {
+			t.Fatal("a forecast from after the return has not ended the turn")
 		}
 	})
 }
