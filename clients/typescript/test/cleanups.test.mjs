@@ -121,6 +121,60 @@ describe("a cleanup", { concurrency: true }, () => {
     await awaitStatus(handle, "cancelled");
   });
 
+  const skips = {
+    "is swallowed": ["step refund", (flow) => Promise.allSettled([flow.step("refund", () => {})])],
+    "is a child": ["children refund", (flow, task) => flow.runAll("refund", task, [[]])],
+  };
+  for (const [how, [call, refund]] of Object.entries(skips)) {
+    test(`that a cancel skips makes the job dead if it ${how}`, async (t) => {
+      const { queue, start } = fixture(t, node.client);
+      const task = queue.task("refund", () => {});
+      const ship = async () => raise(await (await enqueued).cancel());
+      const enqueued = start((flow) => flow.step("ship", ship, { attempts: 1 }).catch(() => refund(flow, task)));
+      await assert.rejects((await enqueued).result(), { status: "dead", message: new RegExp(`skipped "${call}"`) });
+    });
+  }
+
+  for (const [failures, status] of ["cancelled", "dead"].entries()) {
+    test(`that a cancel skips after ${failures} failed children leaves the job ${status}`, async (t) => {
+      const { queue, start, log, logStep } = fixture(t, node.client);
+      const ship = queue.task("ship", failing(log, "ship", failures), { attempts: 1 });
+      const enqueued = start(async (flow) => {
+        await flow.runAll("ship", ship, [[]]);
+        await flow.step("mail", async () => (await enqueued).cancel());
+        await logStep(flow, "refund");
+      });
+      await assert.rejects((await enqueued).result(), { status });
+    });
+  }
+
+  test("runs although a limiter starts steps after the cancel, and the job is dead also after a retry", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    const enqueued = start(async (flow) => {
+      let previous = flow.step("first", async () => (await enqueued).cancel());
+      for (const name of ["a", "b", "c"]) previous = previous.finally(() => logStep(flow, name));
+      await previous.catch(() => logStep(flow, "refund", cleanup));
+    });
+    const message = /continues with "step b".*forced cancel/;
+    await retryDeadJob(node.client, await enqueued, message);
+    await assert.rejects((await enqueued).result(), { status: "dead", message });
+    assert.deepEqual(log, ["refund"]);
+  });
+
+  for (const notes of [0, 101]) {
+    test(`runs ${notes} times in a loop that swallows every cancel`, async (t) => {
+      const { start, log, logStep } = fixture(t, node.client);
+      const handle = await start(async (flow) => {
+        await flow.receive("never").catch(() => {});
+        for (let i = 0; ; i++) await flow.sleep(`${i}`, 1).catch(() => notes && logStep(flow, `${i}`, cleanup));
+      });
+      await awaitStatus(handle, "snoozed");
+      await handle.cancel();
+      await assert.rejects(handle.result(), { status: "dead", message: /continues with "sleep 0"/ });
+      assert.equal(log.length, notes);
+    });
+  }
+
   test("is not suspected once a wait has ended after the failure", async (t) => {
     const { start, log, logStep } = fixture(t, node.client);
     const enqueued = start(async (flow) => {

@@ -92,6 +92,27 @@ describe("a history", { concurrency: true }, () => {
     });
   }
 
+  test("with version 3 is continued", async (t) => {
+    const { queue, serve } = fixture(t, node.client);
+    const outcomes = [{ call: "step a", value: "theirs", end: 2 }];
+    const entry = { version: 3, began: [{ call: "step a", at: 1 }], outcomes };
+    const workflow = queue.workflow("w", (flow) => flow.step("a", () => "ours"));
+    serve({ middleware: [({ job }, next) => job.step("#0", () => entry).then(next)] });
+    assert.equal(await (await workflow.enqueue()).result(), "theirs");
+  });
+
+  test("of 0.5.0 may publish outside a step", async (t) => {
+    const { queue, serve } = fixture(t, node.client);
+    await node.client.createTopic("audit");
+    const workflow = queue.workflow("w", async (flow) => {
+      await flow.step("a", () => {});
+      return (await node.client.publish("audit", "")).outcome;
+    });
+    const entry = { version: 1, began: [{ call: "step a", at: 1 }] };
+    serve({ middleware: [({ job }, next) => job.step("#0", () => entry).then(next)] });
+    assert.equal(await (await workflow.enqueue()).result(), "published");
+  });
+
   test("with another version is snoozed", async (t) => {
     const { queue, serve, errors } = fixture(t, node.client);
     const workflow = queue.workflow("w", () => {});

@@ -58,7 +58,7 @@ describe("an interrupted workflow", { concurrency: true }, () => {
     await awaitStatus(handle, "snoozed");
     await handle.cancel();
     await awaitStatus(handle, "dead");
-    assert.deepEqual(log, []);
+    assert.deepEqual(log.splice(0), ["caught"]);
     options = cleanup;
     await retryDeadJob(node.client, handle, /continues with "step charge".*cancellable: false/);
     await handle.result();

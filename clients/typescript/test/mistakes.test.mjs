@@ -43,6 +43,55 @@ test("createGroup applies its settings to an existing group, but not its start",
   await assert.rejects(consumer.createGroup("books", "g", { ordered: false }), { reason: "permission_denied" });
 });
 
+test("createGroup adjusts the unstated end of the backoff, for a new and an existing group", async () => {
+  const { client } = node;
+  await client.createTopic("pauses");
+  const apply = async (options) => {
+    await client.createGroup("pauses", "g", options);
+    const { policy } = (await client.call(Groups.method.describe, { topic: "pauses", group: "g" })).group;
+    return [policy.backoffMs, policy.backoffMaxMs];
+  };
+  assert.deepEqual(await apply({ maxBackoff: 500 }), [500n, 500n]);
+  assert.deepEqual(await apply({ backoff: "10m" }), [600_000n, 600_000n]);
+  assert.deepEqual(await apply({ maxBackoff: "1m" }), [60_000n, 60_000n]);
+  await assert.rejects(apply({ backoff: "2m", maxBackoff: "1m" }), { reason });
+});
+
+test("a reference to an event has no unknown members", async () => {
+  const { client } = node;
+  await client.createTopic("refs");
+  const published = await client.publish("refs", "", { id: "r", key: "k", delay: "1h" });
+  await assert.rejects(client.cancel("refs", { id: "r", orderingKey: "other" }), { reason, message: /use "key"/ });
+  await assert.rejects(client.cancel("refs", { ...published, force: true }), { reason, message: /"force"/ });
+  const event = await client.getEvent("refs", JSON.parse(JSON.stringify(published)));
+  for (const ref of [event, { ...event }]) assert.equal((await client.getEvent("refs", ref)).state, "pending");
+});
+
+test("a workflow dies of a signal, or a publish without an ID, outside a step", async (t) => {
+  const { client } = node;
+  await client.createTopic("effects");
+  const { queue, serve } = fixture(t, client);
+  const target = await queue.workflow("target", (flow) => flow.receive("go")).enqueue();
+  const effects = [
+    () => client.publish("effects", ""),
+    () => client.publishMany("effects", [{ payload: "" }]),
+    () => client.transaction((tx) => tx.publish("effects", "")),
+    () => client.sendSignal(queue.name, target, "other"),
+    () => target.sendSignal("other"),
+  ];
+  const outside = queue.workflow("outside", (_flow, i) => effects[i]().catch(() => {}));
+  const allowed = queue.workflow("allowed", async (flow) => {
+    await client.publish("effects", "", { id: "once" });
+    await flow.step("signal", () => target.sendSignal("go"));
+  });
+  serve();
+  for (const i of effects.keys()) {
+    await assert.rejects((await outside.enqueue(i)).result(), { status: "dead", message: /outside a step/ });
+  }
+  await (await allowed.enqueue()).result();
+  assert.deepEqual(await collect(client.listEvents("effects", { state: "all" }), ({ id }) => id), ["once"]);
+});
+
 test("an unknown option fails its call before any effect", async () => {
   const { client } = node;
   await client.createTopic("options");

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 import { sharedNode } from "./support.mjs";
-import { awaitStatus, fixture } from "./workflow-support.mjs";
+import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
 
@@ -33,7 +33,7 @@ const losses = [
   [new Float32Array(1), /Float32Array/],
   [new Set([1]).values(), /iterable/],
   [Object.assign(new TypeError(), { code: 1 }), /an error/],
-  [() => 1, /a function/],
+  [() => 1, /a function.*\.rows/],
   [Symbol("s"), /a symbol/],
   [/a/, /RegExp/],
   [new Response("a"), /Response/],
@@ -107,6 +107,26 @@ test("a handler and a step may return the Promise.all of calls without results",
   assert.deepEqual(await handle.result(), [null, null]);
 });
 
+test("a workflow may return the results of runAll with a failed child", async (t) => {
+  const { queue, start } = fixture(t, node.client);
+  const child = queue.task("child", () => raise("no stock"), { attempts: 1 });
+  const [{ reason }] = await (await start((flow) => flow.runAll("all", child, [[]]))).result();
+  assert.deepEqual([reason.name, reason.status, reason.error], ["JobError", "dead", "no stock"]);
+});
+
+test("a restart takes a Temporal value only if the workflow has parse", async (t) => {
+  const { queue, serve } = fixture(t, node.client);
+  const body = async (flow, pause) => {
+    await flow.step("first", () => {});
+    return pause ? pause.seconds : flow.restart(Temporal.Duration.from("PT3S"));
+  };
+  const plain = queue.workflow("plain", body);
+  const parsing = queue.workflow("parsing", body, { parse: (args) => args.map(Temporal.Duration.from) });
+  serve();
+  await assert.rejects((await plain.enqueue()).result(), { status: "dead", message: /Temporal.Duration.*parse/ });
+  assert.equal(await (await parsing.enqueue()).result(), 3);
+});
+
 test("a parent still finds the children that it has published with a lossy argument", async (t) => {
   const { queue, start } = fixture(t, node.client);
   const child = queue.task("child", (_job, ...args) => args);
@@ -127,7 +147,7 @@ test("a parent still finds the children that it has published with a lossy argum
   );
 });
 
-test("only the entry with the first calls of a run is marked as strict", async (t) => {
+test("each entry with calls is marked as strict", async (t) => {
   const { start, history } = fixture(t, node.client);
   const handle = await start(async (flow, restarted) => {
     await flow.step("first", () => {});
@@ -136,9 +156,9 @@ test("only the entry with the first calls of a run is marked as strict", async (
   });
   const marks = async () => (await history(handle)).map(({ strict }) => strict);
   await awaitStatus(handle, "snoozed");
-  assert.deepEqual(await marks(), [true, undefined, undefined]);
+  assert.deepEqual(await marks(), [true, undefined, true]);
   await handle.sendSignal("go");
   await handle.sendSignal("go");
   await handle.result();
-  assert.deepEqual(await marks(), [undefined, true, undefined]);
+  assert.deepEqual(await marks(), [undefined, true, true]);
 });

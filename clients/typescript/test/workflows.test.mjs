@@ -36,7 +36,7 @@ describe("a workflow", { concurrency: true }, () => {
     });
   }
 
-  test("survives a rejection that it awaits later or never", async (t) => {
+  test("survives a rejection that it awaits later, and dies of one that it never awaits", async (t) => {
     const handle = await fixture(t, node.client).start(async (flow) => {
       const branch = async (name) => await flow.step(name, () => raise(name), once);
       const later = branch("later");
@@ -44,7 +44,7 @@ describe("a workflow", { concurrency: true }, () => {
       await flow.sleep("pause", 1);
       return later.catch(({ message }) => message);
     });
-    assert.equal(await handle.result(), "later");
+    await assert.rejects(handle.result(), { status: "dead", message: /without awaiting "step never"/ });
   });
 
   test("repeats an uncaught failure when it is retried, and continues the other branches", async (t) => {
@@ -205,7 +205,7 @@ describe("a workflow", { concurrency: true }, () => {
     const gate = deferred();
     let name = "taken";
     const handle = await fixture(t, node.client).start(async (flow) => {
-      void flow.sleep("taken", "1d");
+      void flow.sleep("taken", "1d").then(() => {});
       await gate.promise;
       await sleep(50);
       await flow.sleep(name, 1);

@@ -1,11 +1,12 @@
 import { inspect, types } from "node:util";
-import { AlmanacError, invalid } from "./errors.js";
+import { AlmanacError, hasReason, invalid } from "./errors.js";
 import { temporalType } from "./temporal.js";
 
 /** A part of a value that JSON would damage, and what to pass instead. */
 type Loss = readonly [part: string, remedy: string];
 
-const plainData = "pass only the fields that you need, or give the class a method toJSON; an unused result can be void";
+const plainData =
+  "pass only the fields that you need, such as the .rows of a query's result, or give the class a method toJSON; an unused result can be void";
 
 export interface JsonRules {
   /** Lets undefined in an array become null. */
@@ -99,6 +100,8 @@ function findInstanceLoss(value: Record<string, unknown>): Loss | undefined {
   if (types.isUint8Array(value) || types.isAnyArrayBuffer(value)) return lostBytes;
   if (types.isTypedArray(value)) return [`a ${value.constructor.name}`, "pass [...array]"];
   if (typeof value.then === "function") return ["a promise", "await it"];
+  // These are the errors in the results of runAll, whose fields say all that their messages do.
+  if (value instanceof Error && hasReason(value, "job_failed", "too_large")) return undefined;
   if (types.isNativeError(value)) return ["an error", "pass its message"];
   const isOpaque = Object.keys(value).length === 0;
   if (isOpaque && Symbol.iterator in value) return ["an iterable", "pass [...items]"];

@@ -8,6 +8,8 @@ const event = "delay at key headers replace unique onlyIf keyspace";
 const write = `ifAbsent ifRevision onlyIf keyspace ${call}`;
 const limits = "maxInFlight rateEvents keyInFlight";
 const group = `ordered ackDeadline maxAttempts maxDeliveries backoff maxBackoff ${limits} start deadRetention`;
+const contents = "id key keyBytes due payload";
+const standing = "state groups attempt unanswered task workflow failures error";
 const retries = "attempts backoff maxBackoff";
 
 const optionNames = {
@@ -24,6 +26,9 @@ const optionNames = {
   publish: `id ${event} ${call}`,
   publishMany: `${event} ${call}`,
   "an event of publishMany": `payload id ${event}`,
+  "a reference to an event": "id key",
+  // It may be a copy of a publish's result, of a job or of a listed event.
+  "the handle of an event": `partition handle outcome ${contents} ${standing}`,
   reschedule: `delay at payload ${call}`,
   listEvents: `state from to idPrefix key headers ${call}`,
   putSchedule: `cron timeZone every catchUp overlap payload headers ${call}`,
@@ -62,7 +67,14 @@ const known = new Map(Object.entries(optionNames).map(([place, names]) => [place
 
 /** The names that other libraries use. */
 const synonyms = new Map(
-  Object.entries({ jobId: "id", runAt: "at", startAfter: "at", attempts: "maxAttempts", ifNotExists: "ifAbsent" }),
+  Object.entries({
+    jobId: "id",
+    orderingKey: "key",
+    runAt: "at",
+    startAfter: "at",
+    attempts: "maxAttempts",
+    ifNotExists: "ifAbsent",
+  }),
 );
 
 /** Rejects an option that would have no effect in its place, and a value in place of the options. */

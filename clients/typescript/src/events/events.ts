@@ -1,6 +1,8 @@
 import { inspect } from "node:util";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { invalid } from "../core/errors.js";
+import { checkOptions } from "../core/options.js";
+import { checkEffect } from "../core/scopes.js";
 import {
   checkText,
   type Duration,
@@ -172,6 +174,7 @@ export function checkUnique({ unique, id, replace }: EventOptions): void {
 export function encodeEvent(payload: Value, options: EventOptions, keyspace: string): api.NewEvent {
   checkUnique(options);
   const { id, key, headers, replace, unique, onlyIf } = options;
+  if (!id) checkEffect("publishes an event without an ID", "almanac.publish");
   const guardKeyspace = checkText("keyspace", options.keyspace ?? keyspace);
   return create(api.NewEventSchema, {
     payload: encodeValue(payload),
@@ -214,6 +217,10 @@ export const knowsKey: unique symbol = Symbol.for("almanac.knowsKey");
 
 export function encodeRef(ref: EventRef): MessageInitShape<typeof api.EventRefSchema> {
   if (typeof ref !== "object") throw invalid("an event must be identified by an object", 'use { id: "…" }');
+  // Jobs, task handles and listed events are instances of classes.
+  if (Object.getPrototypeOf(ref) === Object.prototype) {
+    checkOptions("handle" in ref ? "the handle of an event" : "a reference to an event", ref);
+  }
   if (!("handle" in ref)) {
     const search = ref.key == null && !(knowsKey in ref);
     return { messageId: checkText("id", ref.id), orderingKey: encodeKey(ref.key ?? ""), search };

@@ -1,6 +1,7 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { shareAcrossCopies } from "../core/copies.js";
 import { AlmanacError, invalid } from "../core/errors.js";
+import { checkEffect } from "../core/scopes.js";
 import { checkName, decodeStored, encodeStored } from "../core/stored.js";
 import { enumName, toDate } from "../core/values.js";
 import * as api from "../gen/almanac/v1/records_pb.js";
@@ -85,12 +86,18 @@ export function decodeResult<Result>(record: api.JobRecord): Result {
   throw new JobError(status, record.error);
 }
 
+/** Throws if a workflow's function is sending a signal outside a step. */
+export function checkSignal(name: string): void {
+  checkEffect(`sends the signal "${name}"`, "handle.sendSignal");
+}
+
 export function encodeSignal(
   topic: string,
   event: EventRef,
   name: string,
   value: unknown,
 ): MessageInitShape<typeof api.RecordsSignalRequestSchema> {
+  checkSignal(name);
   return { topic, event: encodeRef(event), name: checkName(name), value: encodeStored(`signal "${name}"`, value) };
 }
 

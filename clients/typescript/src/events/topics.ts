@@ -1,6 +1,14 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { invalid } from "../core/errors.js";
-import { type Duration, durationField, type Optional, retentionField, type Time, timeField } from "../core/values.js";
+import {
+  type Duration,
+  durationField,
+  millis,
+  type Optional,
+  retentionField,
+  type Time,
+  timeField,
+} from "../core/values.js";
 import { type CreateTopicRequestSchema, Events, StartRule, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { type GroupStartSchema, Groups, type GroupsCreateRequestSchema } from "../gen/almanac/v1/groups_pb.js";
 import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
@@ -42,6 +50,10 @@ export type GroupOptions = Optional<{
   /** The first event of a new group. The default is "earliest". An existing group keeps its position. */
   start: "earliest" | "latest" | Time;
 }>;
+
+type Backoff = Record<"backoff" | "maxBackoff", Duration>;
+
+const defaultBackoff: Backoff = { backoff: "1s", maxBackoff: "5m" };
 
 export async function createTopic(
   connection: Connection,
@@ -99,7 +111,7 @@ export function groupRequest(
   options: GroupOptions,
 ): MessageInitShape<typeof GroupsCreateRequestSchema> {
   const { ordered, start = "earliest" } = options;
-  const policy = { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED, ...groupSettings(options) };
+  const policy = { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED, ...groupSettings(options, defaultBackoff) };
   return { topic, group, ifNotExists: true, start: encodeStart(start), policy };
 }
 
@@ -111,20 +123,29 @@ export async function updateGroup(
   existing: GroupPolicy,
   options: GroupOptions & CallOptions,
 ): Promise<void> {
-  const policy: MessageInitShape<typeof GroupPolicySchema> = groupSettings(options);
+  const current = { backoff: Number(existing.backoffMs), maxBackoff: Number(existing.backoffMaxMs) };
+  const policy: MessageInitShape<typeof GroupPolicySchema> = groupSettings(options, current);
   if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
   if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
   if (!differs(policy, existing)) return;
   await connection.call(Groups.method.alter, { topic, group, policy }, policyOf("idempotent", options));
 }
 
-function groupSettings(options: GroupOptions) {
+/** Completes a stated backoff from a fallback, which yields where the two contradict each other. */
+export function backoffRange(stated: Optional<Backoff>, fallback: Backoff): Record<keyof Backoff, number> {
+  const backoff = millis(stated.backoff ?? fallback.backoff);
+  const maxBackoff = millis(stated.maxBackoff ?? Math.max(millis(fallback.maxBackoff), backoff));
+  return { backoff: stated.backoff === undefined ? Math.min(backoff, maxBackoff) : backoff, maxBackoff };
+}
+
+function groupSettings(options: GroupOptions, fallback: Backoff) {
+  const { backoff, maxBackoff } = backoffRange(options, fallback);
   return {
     ackDeadlineMs: durationField(options.ackDeadline),
     maxAttempts: options.maxAttempts,
     maxDeliveries: options.maxDeliveries,
-    backoffMs: durationField(options.backoff),
-    backoffMaxMs: durationField(options.maxBackoff),
+    backoffMs: durationField(backoff),
+    backoffMaxMs: durationField(maxBackoff),
     maxInFlight: countField("maxInFlight", options.maxInFlight),
     rateEvents: options.rateEvents,
     keyInFlight: countField("keyInFlight", options.keyInFlight),

@@ -1,55 +1,14 @@
-import { AsyncLocalStorage } from "node:async_hooks";
 import { checkResult } from "../core/callbacks.js";
-import { AlmanacError, invalid } from "../core/errors.js";
+import { invalid } from "../core/errors.js";
+import { type StepContext, type StepScope, scopes } from "../core/scopes.js";
 import { withOrigin } from "../events/origin.js";
 import { checkUsage, markMisuse } from "./permanent.js";
 
 // A call inside a step is an error: a replay would skip it, and a workflow's sleep would wait for
 // that step. The owner is the attempt, because a step may run the jobs of another worker.
 
-/** What a step offers to the code that runs inside it. */
-export interface StepContext {
-  readonly idempotencyKey: string;
-  /** Only a step with a time limit of its own has one. */
-  readonly signal: AbortSignal | undefined;
-}
-
-interface StepScope {
-  readonly owner: object;
-  readonly name: string;
-  readonly context: StepContext;
-  running: boolean;
-}
-
-/** A workflow's function outside its steps. */
-interface FunctionScope {
-  readonly owner: object;
-  /** Stops the workflow, and throws. It returns only if the function has ended. */
-  readonly reject: (misuse: Error) => void;
-}
-
-const scopes = new AsyncLocalStorage<Partial<StepScope & FunctionScope>>();
 /** The steps of each owner whose functions have not returned. */
 const runningSteps = new WeakMap<object, Set<StepScope>>();
-
-/** Runs a workflow's function, so that an enqueue outside its steps can be detected. */
-export function encloseFunction(scope: FunctionScope, body: () => unknown): unknown {
-  return scopes.run(scope, body);
-}
-
-/** Runs the client's own work for a function. The hooks that it may call are no part of that function. */
-export function outsideFunction(run: () => void): void {
-  scopes.run({}, run);
-}
-
-/** Throws if a workflow's function is enqueuing a task outside a step. */
-export function checkEnqueue(task: string): void {
-  const reject = scopes.getStore()?.reject;
-  if (!reject) return;
-  const message = `the workflow enqueues "${task}" outside a step, so every replay would do it again`;
-  const remedy = "write await flow.step(name, () => task.enqueue(...))";
-  reject(new AlmanacError("enqueue_outside_step", message, { remedy }));
-}
 
 /** Wraps a step's function, so that the calls inside it can be detected. */
 export function enclose<A>(

@@ -1,6 +1,9 @@
+import { withCauses } from "./permanent.js";
+
 const maxCauses = 16; // Causes can form a cycle.
 
-const stepErrors = new WeakSet<object>();
+/** For each marked error, the promises that it has rejected while they had no handler. */
+const stepErrors = new WeakMap<object, object[]>();
 
 /**
  * Keeps the error of a step-like call from counting as an unhandled rejection. It also rejects the
@@ -9,9 +12,17 @@ const stepErrors = new WeakSet<object>();
  */
 export function markHandled(thrown: unknown): object {
   const error = Object(thrown) === thrown ? (thrown as object) : new Error(String(thrown), { cause: thrown });
-  stepErrors.add(error);
+  stepErrors.set(error, []);
   installFilter();
   return error;
+}
+
+/**
+ * Reports whether a marked error has ended in a promise that still has no handler. Node reports such
+ * promises only between turns.
+ */
+export function isUnhandled(error: unknown): boolean {
+  return stepErrors.get(error as object)?.some((promise) => hiddenRejections.has(promise)) ?? false;
 }
 
 /** Reports whether an error is marked, or wraps nothing else. */
@@ -36,9 +47,11 @@ function installFilter(): void {
   const emit = emitter.emit;
   emitter.emit = function (event: string | symbol, ...args: object[]): boolean {
     if (event === filterProbe) return true;
-    if (event === "rejectionHandled" && hiddenRejections.has(args[0] as object)) return true;
+    if (event === "rejectionHandled" && hiddenRejections.delete(args[0] as object)) return true;
     if (event !== "unhandledRejection" || !isMarked(args[0])) return emit.call(this, event, ...args);
-    hiddenRejections.add(args[1] as object);
+    const promise = args[1] as object;
+    hiddenRejections.add(promise);
+    for (const cause of withCauses(args[0])) stepErrors.get(cause as object)?.push(promise);
     return true;
   };
 }

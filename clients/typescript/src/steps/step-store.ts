@@ -1,16 +1,18 @@
 import { createHash } from "node:crypto";
 import { AlmanacError, underlyingReason } from "../core/errors.js";
+import type { StepContext } from "../core/scopes.js";
 import { encodeReturned } from "../core/stored.js";
 import { GiveUp } from "../core/verdicts.js";
 import { type JobRecord, RecordAction, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { commitStep } from "./commit.js";
 import type { HeldJob } from "./held-job.js";
-import type { StepContext } from "./nesting.js";
 import { markPermanent } from "./permanent.js";
 
 /** The record of a running job. Each operation returns what is stored under its name, or stores it. */
 export class StepStore {
+  /** Whether each operation so far has found its value. */
+  onlyReplayed = true;
   readonly #job: HeldJob;
   readonly #keyspace: string;
   readonly #key: string;
@@ -26,6 +28,7 @@ export class StepStore {
   async step(name: string, run: (idempotencyKey: string, context: StepContext) => unknown): Promise<Uint8Array> {
     const stored = this.#values.get(name);
     if (stored) return stored;
+    this.onlyReplayed = false;
     const context = this.#context(name);
     const value = encodeStep(name, await run(context.idempotencyKey, context));
     const outcome = await this.#write(name, value);
@@ -37,6 +40,7 @@ export class StepStore {
   async transaction(name: string, run: (tx: Transaction, context: StepContext) => unknown): Promise<Uint8Array> {
     const stored = this.#values.get(name);
     if (stored) return stored;
+    this.onlyReplayed = false;
     const outcome = await commitStep(this.#job, {
       keyspace: this.#keyspace,
       run: async (tx) => ({ name, value: encodeStep(name, await run(tx, this.#context(name))) }),

@@ -1,4 +1,5 @@
 import { onAbort } from "../core/abort.js";
+import { nextTurn } from "../core/clock.js";
 import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { checkNoOptions } from "../core/options.js";
 import { checkName, decodeStored } from "../core/stored.js";
@@ -8,7 +9,7 @@ import type { HeldJob } from "./held-job.js";
 import { checkNotNested, enclose } from "./nesting.js";
 import { checkLimit, checkUsage, isPermanent, markMisuse, withCauses } from "./permanent.js";
 import { ProgressWriter } from "./progress.js";
-import { markHandled } from "./rejections.js";
+import { isUnhandled, markHandled } from "./rejections.js";
 import { StepStore } from "./step-store.js";
 
 /** Why an attempt accepts no further calls. */
@@ -36,6 +37,7 @@ export class Steps {
   /** For each error, the name of the first call that has thrown it. */
   readonly #errors = new Map<unknown, string>();
   #record: Promise<StepStore> | undefined;
+  #store: StepStore | undefined;
   #progress: ProgressWriter | undefined;
   #halt: Halt | undefined;
   #unsettled = 0;
@@ -81,15 +83,22 @@ export class Steps {
         void Promise.allSettled([...this.#inFlight.keys(), this.#progress?.flush()]).then(resolve);
       });
     }
+    if (this.#halt.kind === "failure") await nextTurn(); // `isUnhandled` needs it.
   }
 
   /** Throws if a failure has kept a call from completing, or the handler has not waited for one. */
   throwIfIncomplete(): void {
-    if (this.#halt?.kind === "failure" && this.#refused) throw this.#halt.error;
-    if (this.#unawaited) throw invalid("the handler has returned while a step was in flight", skips.end.remedy);
+    if (this.#halt?.kind === "failure") {
+      const ignored = this.#refused ? this.#halt.error : this.#errors.keys().find(isUnhandled);
+      if (ignored) throw ignored;
+    }
+    if (!this.#unawaited) return;
+    const error = invalid("the handler has returned while a step was in flight", skips.end.remedy);
+    // A retry can cure the loser of a race, by finding its value. If all values were stored, it cannot.
+    throw this.#store?.onlyReplayed ? markMisuse(error) : error;
   }
 
-  /** Reports the failure of a call in a job that succeeds, whose handler may never have seen it. */
+  /** Reports the failure of a call in a job that succeeds, whose handler has caught it or let it lose a race. */
   reportFailure(): void {
     if (this.#halt?.kind === "failure") this.#onError(this.#halt.error);
   }
@@ -115,7 +124,7 @@ export class Steps {
     try {
       this.#claim(name);
       checkUsage(() => checkNoOptions(`the step "${name}" of a task`, options));
-      this.#record ??= this.#load().then((record) => new StepStore(this.#job, this.#keyspace, record));
+      this.#record ??= this.#loadStore();
       const value = await this.#track(name, this.#record.then(run));
       return decodeStored<T>(value);
     } catch (thrown) {
@@ -127,6 +136,11 @@ export class Steps {
     } finally {
       this.#unsettled--;
     }
+  }
+
+  async #loadStore(): Promise<StepStore> {
+    this.#store = new StepStore(this.#job, this.#keyspace, await this.#load());
+    return this.#store;
   }
 
   #track<V>(name: string, call: Promise<V>): Promise<V> {

@@ -6,7 +6,7 @@ import { checkOptions } from "../core/options.js";
 import { millis } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
 import { type CancelOptions, type CancelOutcome, formatTaskHandle, knowsKey } from "../events/events.js";
-import { JobError, type JobState, type SignalOutcome } from "../events/records.js";
+import { checkSignal, JobError, type JobState, type SignalOutcome } from "../events/records.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
 import { backoff } from "../transport/retry.js";
@@ -129,6 +129,7 @@ export class TaskHandle<Result = unknown> {
     const { tx, database, ...call } = options;
     checkOptions(tx || database ? "a signal in a transaction" : "sendSignal", options);
     checkTransaction(options);
+    checkSignal(name);
     if (tx) tx.sendSignal(this.queue, this, name, value);
     else if (database) await signalInDatabase(database, this, name, value);
     else return this.#client.sendSignal(this.queue, this, name, value, call).catch(mentionOutbox);

@@ -5,6 +5,7 @@ import { checkOptions } from "../core/options.js";
 import type { Optional } from "../core/values.js";
 import { GiveUp } from "../core/verdicts.js";
 import { taskHeader, workflowPrefix } from "../events/events.js";
+import { backoffRange } from "../events/topics.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { jobTimeout } from "../worker/attempt.js";
 import { snoozeUnsupported } from "../worker/failures.js";
@@ -17,7 +18,7 @@ import { runWorkflow } from "../workflows/runner.js";
 import type { Backend } from "./backend.js";
 import { cronHeader, group, schedulePrefix } from "./format.js";
 import type { Queue } from "./queue.js";
-import { backoffRange, defaults, isScheduled, maxRetryDelay, type TaskOptions } from "./settings.js";
+import { defaults, isScheduled, maxRetryDelay, type TaskOptions } from "./settings.js";
 import { syncRules, syncSettings } from "./sync.js";
 
 /** The share by which a backoff varies in either direction, as a group's own does. */
@@ -99,7 +100,9 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       if (workflow) {
         const options = optionsOf(job);
         const shortestBackoff = (failures: number): number => (1 - maxJitter) * meanBackoff(queue, options, failures);
-        return runWorkflow({ job, keyspace, around, attempts: attemptsOf(queue, options), shortestBackoff }, run);
+        const attempts = attemptsOf(queue, options);
+        const hasParse = options.parse !== undefined;
+        return runWorkflow({ job, keyspace, around, attempts, hasParse, shortestBackoff }, run);
       }
       const attempt: Attempt = (bind) => bind(job.payload).then((body) => body(job));
       return runHandler(job, run, keyspace, () => around(attempt), true);
@@ -160,7 +163,10 @@ function attemptsOf(queue: Queue, task: TaskOptions): number {
 }
 
 function meanBackoff(queue: Queue, task: TaskOptions, failures: number): number {
-  const { backoff, maxBackoff } = backoffRange(task, queue.options);
+  const { backoff, maxBackoff } = backoffRange(task, {
+    backoff: queue.options.backoff ?? defaults.backoff,
+    maxBackoff: queue.options.maxBackoff ?? defaults.maxBackoff,
+  });
   return Math.min(backoff * 2 ** (failures - 1), maxBackoff);
 }
 

@@ -86,13 +86,6 @@ export function isScheduled({ cron, every }: TaskOptions): boolean {
   return cron !== undefined || every !== undefined;
 }
 
-/** Completes a stated backoff from a fallback, which yields where the two contradict each other. */
-export function backoffRange(stated: Retries, fallback: Retries): { backoff: number; maxBackoff: number } {
-  const backoff = millis(stated.backoff ?? fallback.backoff ?? defaults.backoff);
-  const maxBackoff = millis(stated.maxBackoff ?? Math.max(millis(fallback.maxBackoff ?? defaults.maxBackoff), backoff));
-  return { backoff: Math.min(backoff, maxBackoff), maxBackoff };
-}
-
 function checkRetries({ attempts = 1, backoff = 1, maxBackoff = backoff }: Retries): void {
   if (!Number.isInteger(attempts) || attempts < 1) throw invalid("attempts must be a positive integer");
   if (millis(backoff) < 1 || millis(backoff) > millis(maxBackoff) || millis(maxBackoff) > maxRetryDelay) {

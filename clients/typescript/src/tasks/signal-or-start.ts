@@ -51,7 +51,8 @@ export class SignalDelivery {
   constructor(queue: Destination, start: Start, name: string, value: unknown, options: CallOptions) {
     this.#queue = queue;
     this.#start = start;
-    this.#request = create(RecordsSignalRequestSchema, encodeSignal(queue.name, start, name, value));
+    const event = { id: start.id, key: start.key };
+    this.#request = create(RecordsSignalRequestSchema, encodeSignal(queue.name, event, name, value));
     this.#abortSignal = options.signal;
     this.#timeout = millis(options.timeout ?? queue.client.connection.timeout);
   }

@@ -3,14 +3,14 @@ import { hasReason } from "../core/errors.js";
 import { warnOnce } from "../core/warnings.js";
 import { taskHeader } from "../events/events.js";
 import { encodeDefinition, type ScheduleDefinition } from "../events/schedules.js";
-import { groupRequest, topicRequest, updateGroup, updateTopic } from "../events/topics.js";
+import { backoffRange, groupRequest, topicRequest, updateGroup, updateTopic } from "../events/topics.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
 import type { GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
 import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
 import type { Backend } from "./backend.js";
 import { cronHeader, group, schedulePrefix } from "./format.js";
-import { backoffRange, type Definition, defaults, isScheduled, type QueueOptions } from "./settings.js";
+import { type Definition, defaults, isScheduled, type QueueOptions } from "./settings.js";
 
 // Every change follows a read, so that a program needs no permission to manage if nothing differs.
 
@@ -59,7 +59,6 @@ async function syncGroup(queue: Declaration, signal?: AbortSignal): Promise<void
   const hasOldDeadRetention = existing.deadRetentionMs === oldDeadRetentionMs;
   await updateGroup(client.connection, topic, group, existing, {
     ...options,
-    ...backoffRange(options, { backoff: Number(existing.backoffMs), maxBackoff: Number(existing.backoffMaxMs) }),
     // The limits only rise, because other programs may have tasks with more attempts.
     maxAttempts: Math.max(existing.maxAttempts ?? 0, attempts),
     maxDeliveries: Math.max(existing.maxDeliveries ?? 0, deliveriesFor(attempts)),

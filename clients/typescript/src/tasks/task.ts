@@ -3,6 +3,7 @@ import { checkHandler } from "../core/callbacks.js";
 import { invalid } from "../core/errors.js";
 import { isAsyncIterable, mapList } from "../core/lists.js";
 import { checkOptions } from "../core/options.js";
+import { checkEnqueue } from "../core/scopes.js";
 import type { Stored } from "../core/stored.js";
 import { checkText, type Optional } from "../core/values.js";
 import {
@@ -17,7 +18,6 @@ import {
 } from "../events/events.js";
 import type { Child } from "../steps/batch.js";
 import { withSeed } from "../steps/lineage.js";
-import { checkEnqueue } from "../steps/nesting.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
 import type { Job } from "../worker/job.js";

@@ -13,14 +13,15 @@ import {
   fatal,
   heldErrors,
   isCancelled,
+  notAwaited,
   rewindCommand,
   StepError,
   signalsUnread,
-  stepNotAwaited,
   stepOvertaken,
 } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
+import { isTouched } from "./interest.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
 import type { StepLimits } from "./limits.js";
 import { StepRunner } from "./steps.js";
@@ -291,15 +292,27 @@ export class WorkflowAttempt {
   #succeed(value: unknown): Verdict | Promise<Verdict> {
     const { restart } = this.#execution;
     if (restart && value !== restart) return this.#die(invalid("the function must return the value of flow.restart"));
-    const skipped = this.#unstarted();
-    const forgotten = skipped.find((call) => this.#execution.endedDirectlyAfter(call));
-    if (forgotten) return this.#die(stepNotAwaited(forgotten.id));
-    if (skipped[0]) this.#host.onError(stepOvertaken(skipped[0].id));
+    const fault = this.#cancelFault() ?? this.#execution.findIgnored() ?? this.#findForgotten();
+    if (fault) return this.#die(fault);
+    const [overtaken] = this.#unstarted();
+    if (overtaken) this.#host.onError(stepOvertaken(overtaken.id));
     if (restart) return this.#restart(restart);
     const { run, signalCount } = this.#writer.view;
     const signals = this.#execution.read;
     const unread = signalCount - signals.length;
     return { value, finish: { run, signals }, warning: unread > 0 ? signalsUnread(unread) : undefined };
+  }
+
+  /** Returns an error for an open call that will never succeed, and that cannot have lost a race. */
+  #findForgotten(): Error | undefined {
+    const execution = this.#execution;
+    const skipped = this.#unstarted().find((call) => execution.endedDirectlyAfter(call) || !isTouched(call.promise));
+    if (skipped) return notAwaited(skipped.id);
+    for (const call of execution.calls("step", "transaction")) {
+      const error = call.thrown ?? this.#writer.failures.errors.get(call);
+      if (error !== undefined && !isTouched(call.promise)) return notAwaited(call.id, error);
+    }
+    return undefined;
   }
 
   #restart({ entry, signals }: Restart): Verdict | Promise<Verdict> {
@@ -310,19 +323,26 @@ export class WorkflowAttempt {
   }
 
   /** A job whose cleanup may be incomplete must leave a dead letter, so that an operator completes it. */
+  #cancelFault(): Error | undefined {
+    const { refusal, skippedCleanup } = this.#execution;
+    if (refusal) return refusal;
+    return skippedCleanup === undefined ? undefined : cleanupSkipped(skippedCleanup);
+  }
+
   #acceptCancel(error: unknown): Verdict | Promise<Verdict> {
-    const { skippedCleanup, open } = this.#execution;
-    if (skippedCleanup) return this.#die(cleanupSkipped(skippedCleanup));
-    const [abandoned] = open.keys();
+    const fault = this.#cancelFault();
+    if (fault) return this.#die(fault);
+    const [abandoned] = this.#execution.open.keys();
     if (abandoned) return this.#die(branchSkipped(abandoned));
     return { error, record: { action: RecordAction.CANCEL } };
   }
 
   #handleThrow(error: unknown): Verdict | Promise<Verdict> {
-    const { cancelled, failedCleanups } = this.#execution;
+    const { cancelled, failedCleanups, refusal } = this.#execution;
+    const failedCleanup = heldErrors(error).find((held) => failedCleanups.has(held));
+    if (refusal && !failedCleanup) return this.#die(refusal);
     if (!cancelled || !isCancelled(error)) return this.#die(error);
     // A cancel that is joined with a failed refund must leave a dead letter.
-    const failedCleanup = heldErrors(error).find((held) => failedCleanups.has(held));
     return failedCleanup ? this.#die(failedCleanup) : this.#acceptCancel(error);
   }
 

@@ -1,7 +1,7 @@
+import type { StepContext } from "../core/scopes.js";
 import { decodeStored } from "../core/stored.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { type Children, settle } from "../steps/batch.js";
-import type { StepContext } from "../steps/nesting.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { StepError, setFrames } from "./errors.js";
 import type { ChildResult, Outcome, Published } from "./history.js";
@@ -61,10 +61,11 @@ export type Open<C extends Call = Call> = C & {
   readonly at: number;
   /** The number of outcomes that the function had seen at the call. */
   readonly turn: number;
-  /** Whether the function had seen a step fail, and no wait end since then. A cleanup looks like that. */
+  /** Whether the function had seen a step or child fail, and no other wait end since then, as in a cleanup. */
   readonly afterFailure: boolean;
   /** Only a receive has it. */
   readonly interest: Interest | undefined;
+  readonly promise: Promise<unknown>;
   resolve(value: unknown): void;
   reject(error: unknown): void;
 };

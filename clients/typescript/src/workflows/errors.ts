@@ -109,9 +109,12 @@ export function stepStalled(call: string, how: string): AlmanacError {
   return new AlmanacError("step_stalled", `"${call}" has no time limit, and ${how}`, { remedy });
 }
 
-export function stepNotAwaited(call: string): AlmanacError {
-  const remedy = "await every step, and replace forEach(async ...) with for...of or await Promise.all(items.map(...))";
-  return new AlmanacError("step_skipped", `the workflow has returned without awaiting "${call}"`, { remedy });
+/** `cause` is the call's error, if it has failed. */
+export function notAwaited(call: string, cause?: unknown): AlmanacError {
+  const failure = cause === undefined ? "" : `, which has failed: ${summarize(cause).message}`;
+  const message = `the workflow has returned without awaiting "${call}"${failure}`;
+  const remedy = "await every call, and replace forEach(async ...) with for...of or await Promise.all(items.map(...))";
+  return new AlmanacError("step_skipped", message, { remedy, cause });
 }
 
 /** It is only a warning, because the call may belong to the loser of a race. */
@@ -120,15 +123,16 @@ export function stepOvertaken(call: string): AlmanacError {
   return new AlmanacError("step_skipped", `"${call}" has not run, because the workflow had returned`, { remedy });
 }
 
+const forceCancel = "then end the job with a forced cancel";
+
 export function cancelIgnored(call: string, isStep: boolean): AlmanacError {
   const cleanup = isStep
-    ? "if this step cleans up, give it cancellable: false, and retry the job; put a limiter inside its step"
+    ? "if this step cleans up, give it cancellable: false, and retry the job, unless a later cleanup has run"
     : "a cleanup can only run steps with cancellable: false, so let one enqueue a job that waits";
-  const remedy = `throw Cancelled again after catching it; ${cleanup}`;
+  const prevention = "throw Cancelled again after catching it, and put limiters inside steps";
+  const remedy = `${prevention}; ${cleanup}; otherwise, do any missing cleanup by hand, and ${forceCancel}`;
   return new AlmanacError("cancel_ignored", `the workflow was cancelled, but continues with "${call}"`, { remedy });
 }
-
-const forceCancel = "then end the job with a forced cancel";
 
 export function cleanupSkipped(call: string): AlmanacError {
   const message = `the cancel has skipped "${call}", which may be the cleanup after a failed step`;

@@ -2,11 +2,24 @@ import { nextTurn } from "../core/clock.js";
 import { invalid } from "../core/errors.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
-import { markHandled } from "../steps/rejections.js";
+import { isUnhandled, markHandled } from "../steps/rejections.js";
 import { type Call, hasName, isCancellable, isStep, type Open, unwrap } from "./calls.js";
-import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
-import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
-import { Interest } from "./interest.js";
+import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch, notAwaited } from "./errors.js";
+import { type Began, type ChildResult, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
+import { Interest, isTouched, track } from "./interest.js";
+
+// These limits end a loop that swallows every Cancelled.
+/** A limiter may have queued as many calls as a history can hold, which is fewer than this. */
+const maxRefusals = 50_000;
+/** Such a loop may also run a cleanup in each iteration. */
+const maxOutcomesAfterRefusal = 100;
+
+/** The first cancellable call after the cancel, and the number of all such calls. */
+interface Refusal {
+  readonly error: Error;
+  readonly turn: number;
+  count: number;
+}
 
 type Result = { value: unknown } | { error: unknown };
 
@@ -43,9 +56,7 @@ export class Execution {
   callWithDeadChild: string | undefined;
   /** Whether an earlier run has made calls beyond this point. */
   inPast: boolean;
-  /** Whether the function has seen a cancel. */
-  cancelled = false;
-  /** The first step that the cancel has ended, although it may have been cleaning up after a failure. */
+  /** The first call that the cancel has ended, although it may have been cleaning up after a failure. */
   skippedCleanup: string | undefined;
   /** What the function has returned or thrown. Its other branches may still be cleaning up. */
   result: Result | undefined;
@@ -64,6 +75,11 @@ export class Execution {
   readonly #receipts: Receipt[] = [];
   /** The receives whose callback or calling function was still waiting when the function continued. */
   readonly #overtaken = new Set<string>();
+  readonly #sleeps: Open[] = [];
+  /** The errors with which steps have ended. */
+  readonly #failures = new Map<Open, unknown>();
+  #cancelError: object | undefined;
+  #refusal: Refusal | undefined;
   #turn = 0;
   #fault: Error | undefined;
   #afterFailure = false;
@@ -87,6 +103,25 @@ export class Execution {
     await nextTurn();
     this.#finishTurn();
     this.notify();
+  }
+
+  /** Whether the function has seen a cancel. */
+  get cancelled(): boolean {
+    return this.#cancelError !== undefined;
+  }
+
+  /** Is set if the function has continued after its cancel. The job is then dead once it has cleaned up. */
+  get refusal(): Error | undefined {
+    return this.#refusal?.error;
+  }
+
+  /** Returns an error if the function has ignored the failure of a step, or has never used a sleep. */
+  findIgnored(): Error | undefined {
+    for (const [{ id, promise }, error] of this.#failures) {
+      if (!isTouched(promise) || isUnhandled(error)) return notAwaited(id, error);
+    }
+    const sleep = this.#sleeps.find(({ promise }) => !isTouched(promise));
+    return sleep && notAwaited(sleep.id);
   }
 
   /** Whether a call is open that is not cancellable. It postpones both a cancel and the end. */
@@ -114,36 +149,51 @@ export class Execution {
     if (this.#made.has(id))
       throw invalid(`"${id}" is used twice`, "in a loop, add the item's ID or number to the name");
     this.#made.add(id);
+    let began = this.#stored.get(id);
+    if (!began && this.cancelled && isCancellable(call)) return this.#refuse(id, call);
     const willStart = !this.result || !isCancellable(call) || this.cleaningUp;
     if (willStart) this.forgettable.clear();
 
-    let began = this.#stored.get(id);
     if (!began) {
       if (this.inPast) this.#failAsNew(id);
-      if (this.cancelled && isCancellable(call)) throw cancelIgnored(id, isStep(call));
       if (call.kind === "receive") this.#rejectAfterStranded(call.names ?? []);
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
     const { at: beganAt, until } = began;
     const interest = call.kind === "receive" ? new Interest() : undefined;
-    const promise = new Promise((resolve, reject) => {
-      // Spreading the call into a copy would be one of the largest costs of a step.
-      const state = {
-        id,
-        at: beganAt,
-        turn: this.#turn,
-        afterFailure: this.#afterFailure,
-        until,
-        interest,
-        resolve,
-        reject,
-      };
-      this.open.set(id, Object.assign(call, state));
+    const { promise, resolve, reject } = Promise.withResolvers<unknown>();
+    // Spreading the call into a copy would be one of the largest costs of a step.
+    const open = Object.assign(call, {
+      id,
+      at: beganAt,
+      turn: this.#turn,
+      afterFailure: this.#afterFailure,
+      until,
+      interest,
+      promise,
+      resolve,
+      reject,
     });
+    this.open.set(id, open);
+    if (call.kind === "sleep") this.#sleeps.push(open);
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
-    return interest?.watch(promise) ?? promise;
+    return interest?.watch(promise) ?? track(promise);
+  }
+
+  /**
+   * Rejects a call after the cancel, without storing it. A limiter may have held the call back, so
+   * the function gets the chance to clean up.
+   */
+  #refuse(id: string, call: Call): Promise<never> {
+    this.#refusal ??= { error: cancelIgnored(id, isStep(call)), turn: this.#turn, count: 0 };
+    this.#refusal.count++;
+    const { error, turn, count } = this.#refusal;
+    if (count > maxRefusals || this.#turn - turn > maxOutcomesAfterRefusal) throw error;
+    const promise = Promise.reject(this.#cancelError);
+    promise.catch(() => {});
+    return promise;
   }
 
   changed(name: string, at: number): boolean {
@@ -269,7 +319,7 @@ export class Execution {
     const call = this.open.get(outcome.call ?? "");
     if (!call) return;
     this.open.delete(call.id);
-    if (!isStep(call)) this.#afterFailure = false;
+    if (!isStep(call)) this.#afterFailure = call.kind === "children" && call.results.some(hasFailed);
     else if (outcome.error) this.#afterFailure = true;
     if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, call, stranded: false });
     const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
@@ -277,6 +327,7 @@ export class Execution {
     try {
       call.resolve(unwrap(call, outcome, signals));
     } catch (error) {
+      if (isStep(call)) this.#failures.set(call, error);
       if (!isCancellable(call)) this.failedCleanups.add(error);
       // The function can no longer throw this error, but a failed cleanup must make the job dead.
       if (this.#threwCancelled && !isCancellable(call)) this.result = { error };
@@ -310,11 +361,10 @@ export class Execution {
   }
 
   #cancel(): void {
-    this.cancelled = true;
-    this.skippedCleanup = this.calls("step", "transaction").find(({ afterFailure }) => afterFailure)?.id;
+    this.#cancelError = markHandled(new Cancelled());
+    this.skippedCleanup = this.calls("step", "transaction", "children").find(({ afterFailure }) => afterFailure)?.id;
     this.forgettable.clear();
-    const error = markHandled(new Cancelled());
-    for (const call of this.open.values()) call.reject(error);
+    for (const call of this.open.values()) call.reject(this.#cancelError);
     this.open.clear();
   }
 
@@ -329,4 +379,9 @@ export class Execution {
     this.#counts.set(prefix, earlier + 1);
     return `${prefix} ${earlier}`;
   }
+}
+
+/** A child whose result is too large has succeeded. */
+function hasFailed({ status }: ChildResult): boolean {
+  return status !== "succeeded" && status !== "too_large";
 }

@@ -3,17 +3,11 @@ import { encodeArgs } from "../core/arguments.js";
 import { invalid } from "../core/errors.js";
 import { captureCaller } from "../core/frames.js";
 import { checkNoOptions, checkOptions } from "../core/options.js";
+import { encloseFunction, outsideFunction } from "../core/scopes.js";
 import { checkName, type Stored } from "../core/stored.js";
 import { type Duration, delayMillis, encodeKey, type Optional, type Time, timeField } from "../core/values.js";
 import { checkBatch } from "../steps/batch.js";
-import {
-  checkNotNested,
-  currentStep,
-  enclose,
-  encloseFunction,
-  outsideFunction,
-  stepSignal,
-} from "../steps/nesting.js";
+import { checkNotNested, currentStep, enclose, stepSignal } from "../steps/nesting.js";
 import { hashChild } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -63,13 +57,15 @@ export class Flow {
   readonly #writer: HistoryWriter;
   readonly #execution: Execution;
   readonly #attempts: number;
+  readonly #hasParse: boolean;
 
   /** @internal */
-  constructor(job: Job, writer: HistoryWriter, attempts: number) {
+  constructor(job: Job, writer: HistoryWriter, attempts: number, hasParse: boolean) {
     this.#job = job;
     this.#writer = writer;
     this.#execution = writer.execution;
     this.#attempts = attempts;
+    this.#hasParse = hasParse;
   }
 
   /** @internal Calls the workflow's function. */
@@ -79,7 +75,7 @@ export class Flow {
       this.#execution.fail(fatal(misuse));
       throw markHandled(misuse);
     };
-    return encloseFunction({ owner: this, reject }, () => body(this));
+    return encloseFunction({ owner: this, strict: this.#writer.strict, reject }, () => body(this));
   }
 
   /** The job's ID. It is empty if a cron rule has started the job. */
@@ -238,7 +234,8 @@ export class Flow {
   restart(...args: unknown[]): never {
     return this.#guard(() => {
       checkNotNested(this, "restart");
-      return this.#execution.requestRestart(encodeRestart(this.#writer.view.run + 1, encodeArgs(args)));
+      const payload = encodeArgs(args, { rejectTemporal: !this.#hasParse });
+      return this.#execution.requestRestart(encodeRestart(this.#writer.view.run + 1, payload));
     }) as never;
   }
 

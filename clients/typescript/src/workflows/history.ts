@@ -9,6 +9,8 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 const version = 1;
 /** Stops the workers that do not know restarts, which would use the job's first arguments. */
 const restartVersion = 2;
+/** Means what version 1 means. The typed clients write it for values that 0.5.0 would decode differently. */
+const decodingVersion = 3;
 /** A record has room for one more entry, which is reserved for `forget`. */
 export const maxEntries = 999;
 
@@ -17,7 +19,7 @@ type Fields<T> = { [Name in keyof T]?: T[Name] | undefined };
 
 export type Entry = Fields<{
   version: number;
-  /** Marks the first calls of a run, which the typed clients then decode by their stricter rules. */
+  /** Accompanies `began`. It tells the typed clients which values no worker of 0.5.0 has decoded. */
   strict: true;
   /** The calls that the function has made since the previous entry. */
   began: Began[];
@@ -102,9 +104,10 @@ export function decodeHistory(steps: readonly JobStep[]): Entry[] {
   for (const { name, value } of steps) {
     if (name !== entryName(entries.length)) continue;
     const entry = decodeStored<Entry | undefined>(value);
-    const supported = entry?.restart ? restartVersion : version;
-    if (entry?.version !== supported) {
-      const message = `the workflow's history has version ${entry?.version}, but this client expects ${supported}`;
+    const supported = entry?.restart ? [restartVersion] : [version, decodingVersion];
+    if (!entry?.version || !supported.includes(entry.version)) {
+      const expected = supported.join(" or ");
+      const message = `the workflow's history has version ${entry?.version}, but this client expects ${expected}`;
       throw new AlmanacError("unimplemented", message, { remedy: "upgrade the package @almanacdb/client" });
     }
     entries.push(entry);

@@ -22,6 +22,28 @@ function onRace(promise: Promise<unknown>, note: () => void): Promise<unknown> {
   return Object.defineProperty(promise, "then", { value: then });
 }
 
+const touched = new WeakSet<object>();
+
+// An `await`, a combinator and each method of a promise read `constructor`.
+const tracking = Object.create(Promise.prototype, {
+  constructor: {
+    get(): PromiseConstructor {
+      touched.add(this);
+      return Promise;
+    },
+  },
+});
+
+/** Prepares a promise for `isTouched`. Unlike an Interest, this is cheap enough for every step. */
+export function track(promise: Promise<unknown>): Promise<unknown> {
+  return Object.setPrototypeOf(promise, tracking);
+}
+
+/** Reports whether anything has waited for a tracked promise, even a race. */
+export function isTouched(promise: Promise<unknown>): boolean {
+  return touched.has(promise);
+}
+
 /**
  * Observes whether the function uses the promise of a receive. Whatever is not evidently a lost race
  * counts as a use, because a signal must not reach the function twice.

@@ -26,6 +26,7 @@ export interface WorkflowJob {
   readonly job: Job;
   readonly keyspace: string;
   readonly attempts: number;
+  readonly hasParse: boolean;
   /** Returns the shortest delay that the job's settings allow after a number of failures. */
   shortestBackoff(failures: number): number;
   /** Runs the attempt inside the worker's middleware, and passes it the function. */
@@ -82,7 +83,7 @@ async function bindArguments(job: Job, history: readonly Entry[], bind: Bind): P
 }
 
 async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Verdict> {
-  const { job, keyspace, attempts } = workflow;
+  const { job, keyspace, attempts, hasParse } = workflow;
   const { lease, stopping, onError } = run;
   const view = await RecordView.load(lease);
   const { history } = view;
@@ -90,7 +91,7 @@ async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Ver
   const execution = new Execution(history);
   const writer = new HistoryWriter(lease, execution, view, keyspace, onError);
 
-  const flow = new Flow(job, writer, attempts);
+  const flow = new Flow(job, writer, attempts, hasParse);
   void execution.run(() => flow.run(body));
   try {
     await replay(writer, history, run);

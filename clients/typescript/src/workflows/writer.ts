@@ -30,6 +30,8 @@ interface Draft {
  */
 export class HistoryWriter {
   readonly failures: FailureCounts;
+  /** Whether the run's first calls are marked as strict, or will be. */
+  readonly strict: boolean;
   /** The stored ends of the snoozes of steps. */
   readonly notBefore: Record<string, number> = {};
   readonly #keyspace: string;
@@ -38,8 +40,6 @@ export class HistoryWriter {
   #length: number;
   #bytes: number;
   #last: Entry | undefined;
-  /** Whether any entry has a call. */
-  #begun: boolean;
 
   constructor(
     readonly job: HeldJob,
@@ -54,7 +54,8 @@ export class HistoryWriter {
     this.#keyspace = keyspace;
     this.#length = history.length;
     this.#last = history.at(-1);
-    this.#begun = history.some(hasCalls);
+    const first = history.find(({ began = [] }) => began.length > 0);
+    this.strict = !first || first.strict === true;
     this.#otherSteps = view.steps.length - history.length;
     this.failures = new FailureCounts(this.#last, job.failures);
     for (const entry of history) Object.assign(this.notBefore, entry.notBefore);
@@ -149,7 +150,7 @@ export class HistoryWriter {
   }
 
   #draft(fields: Entry, began: Began[]): Draft {
-    const strict = !this.#begun && began.length > 0 ? true : undefined;
+    const strict = began.length > 0 ? true : undefined;
     const entry: Entry = { strict, began, ...fields, retrying: this.failures.retrying(this.execution.open, fields) };
     return { entry, name: entryName(this.#length), value: encodeEntry(entry) };
   }
@@ -176,7 +177,6 @@ export class HistoryWriter {
     this.#bytes += own.value.length;
     if (this.#large && !wasLarge) this.#warn(historyLarge(this.#length, this.#bytes));
     this.#last = own.entry;
-    this.#begun ||= hasCalls(own.entry);
     Object.assign(this.notBefore, own.entry.notBefore);
     this.job.failures = 0;
     this.execution.unstored.splice(0, own.entry.began?.length ?? 0);
@@ -190,10 +190,6 @@ export class HistoryWriter {
   #giveUp(cause: unknown): Error {
     return this.execution.fail(fatal(cause));
   }
-}
-
-function hasCalls({ began = [] }: Entry): boolean {
-  return began.length > 0;
 }
 
 function tooLarge({ entry, name, value }: Draft): AlmanacError {
