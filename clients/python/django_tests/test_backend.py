@@ -237,9 +237,13 @@ def test_enqueue_follows_the_transaction_of_any_database(tasks, backend):
         for undone in outer, inner:
             with transaction.atomic(outer):
                 with transaction.atomic(inner):
-                    dropped.append(add.enqueue(1, 1))
+                    result = add.enqueue(1, 1)
                     transaction.set_rollback(undone == inner, inner)
                 transaction.set_rollback(undone == outer, outer)
+            if backend == "outbox" and undone == "other":  # The job is part of the outbox's transaction.
+                assert finished(result).return_value == 2
+            else:
+                dropped.append(result)
     for result in dropped:
         with pytest.raises(TaskResultDoesNotExist):
             result.refresh()

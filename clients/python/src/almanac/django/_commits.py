@@ -29,8 +29,8 @@ _DEFAULT_MAX_PAYLOAD_BYTES = 4 * 1024 * 1024
 def when_committed(action: Callable[[], T], outbox: str | None = None) -> T | None:
     """Call a function once all open transactions have committed. Return its value if that is now.
 
-    A function that writes to the database `outbox` does not wait for that, but joins its
-    transaction if it is still open.
+    A function that writes to the database `outbox` joins an open transaction of that database at
+    once. If it waited for another database, a crash between the commits could lose its job.
     """
     for connection in connections.all(initialized_only=True):
         if connection.alias != outbox and _has_manual_transaction(connection):
@@ -39,17 +39,13 @@ def when_committed(action: Callable[[], T], outbox: str | None = None) -> T | No
                 "use atomic() instead, or make the call after commit()"
             )
     open_aliases = {connection.alias for connection in _in_atomic()}
-    waiting = open_aliases - {outbox}
-    if not waiting:
+    if not open_aliases or outbox in open_aliases:
         return action()
-    hooks: dict[str | None, Callable[[], None]] = {}
 
     def note_commit(alias: str, errors: list[Exception]) -> None:
         open_aliases.remove(alias)
-        if alias == outbox or not open_aliases <= {outbox}:
+        if open_aliases:
             return
-        if open_aliases and hooks[outbox] not in _hooks_of(connections[outbox]):
-            return  # A block of the outbox's database has been rolled back.
         try:
             action()
         except Exception as error:  # Django would drop all later hooks.
@@ -57,8 +53,7 @@ def when_committed(action: Callable[[], T], outbox: str | None = None) -> T | No
 
     for connection in _in_atomic():
         report = _Report(_take_errors(connection))
-        hooks[connection.alias] = partial(note_commit, connection.alias, report.errors)
-        connection.on_commit(hooks[connection.alias])
+        connection.on_commit(partial(note_commit, connection.alias, report.errors))
         # Unlike `on_commit`, this outlasts the rollback of a savepoint.
         connection.run_on_commit.append((set(), report, False))
     return None
