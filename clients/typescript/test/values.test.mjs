@@ -114,6 +114,19 @@ test("a workflow may return the results of runAll with a failed child", async (t
   assert.deepEqual([reason.name, reason.status, reason.error], ["JobError", "dead", "no stock"]);
 });
 
+test("a workflow may return the results of Promise.allSettled with a failed step, and pass them on", async (t) => {
+  const { queue, start } = fixture(t, node.client);
+  const child = queue.task("child", (_job, [{ reason }]) => reason);
+  const handle = await start(async (flow) => {
+    const results = await Promise.allSettled([flow.step("pay", () => raise(new TypeError("no")), { attempts: 1 })]);
+    const [{ value }] = await flow.runAll("report", child, [[results]]);
+    await flow.sleep("replay", 100);
+    return [results, value];
+  });
+  const fields = { name: "StepError", step: "pay", type: "TypeError" };
+  assert.deepEqual(await handle.result(), [[{ status: "rejected", reason: { ...fields, message: "no" } }], fields]);
+});
+
 test("a restart takes a Temporal value only if the workflow has parse", async (t) => {
   const { queue, serve } = fixture(t, node.client);
   const body = async (flow, pause) => {

@@ -12,7 +12,9 @@ export function encodeArgs(args: readonly unknown[], rules: JsonRules | "stored"
     throw invalid("only the last arguments may be undefined, because JSON would make it null; pass a value instead");
   }
   const call = { args: stated };
-  return Buffer.from(rules === "stored" ? toJsonAgain(call) : toJson("the arguments", call, rules));
+  if (rules === "stored") return Buffer.from(toJsonAgain(call));
+  // A replay finds its children by the hashes of their payloads, so every release must encode them alike.
+  return Buffer.from(toJson("the arguments", call, { ...rules, repeatable: true }));
 }
 
 /** Keyword arguments become one more argument. */

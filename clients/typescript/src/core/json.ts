@@ -13,17 +13,21 @@ export interface JsonRules {
   readonly allowVoid?: boolean;
   /** Is set if the reader would get text in place of a Temporal value, and read undefined from its fields. */
   readonly rejectTemporal?: boolean;
+  /** Omits the message of a StepError, as `toJsonAgain` does. */
+  readonly repeatable?: boolean;
 }
 
 /**
  * Is like JSON.stringify, but it keeps the contents of a Set or a Map, and rejects whatever JSON would
  * damage. `what` names the value in errors.
  */
-export function toJson(what: string, value: unknown, { allowVoid, rejectTemporal }: JsonRules = {}): string {
+export function toJson(what: string, value: unknown, rules: JsonRules = {}): string {
+  const { allowVoid, rejectTemporal, repeatable } = rules;
   function replace(this: Record<string, unknown>, name: string, part: unknown): unknown {
     if (typeof part === "boolean" || Number.isFinite(part)) return part;
     if (part === undefined && allowVoid) return part;
     if (typeof part === "string" && !rejectTemporal) return part;
+    if (isStepError(part)) return repeatable ? part : { ...part, message: part.message };
     const loss = typeof part === "string" ? findTemporal(this[name]) : findLoss(this, name, part);
     if (!loss) return keepContents(name, part);
     const place = Array.isArray(this) ? `an array has at index ${name}` : `its member ${JSON.stringify(name)} is`;
@@ -56,6 +60,11 @@ function keepContents(_name: string, value: unknown): unknown {
   const entries = [...(value as Map<string, unknown>)];
   const object = Object.fromEntries(entries.filter(([key]) => typeof key !== "object"));
   return Object.keys(object).length === entries.length ? object : value;
+}
+
+/** Such an error is in the results of Promise.allSettled, and has only the data that the history stores. */
+function isStepError(value: unknown): value is Error {
+  return value instanceof Error && value.name === "StepError";
 }
 
 function isPlain(value: object): boolean {
