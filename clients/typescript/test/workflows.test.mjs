@@ -40,6 +40,7 @@ describe("a workflow", { concurrency: true }, () => {
     const handle = await fixture(t, node.client).start(async (flow) => {
       const branch = async (name) => await flow.step(name, () => raise(name), once);
       const later = branch("later");
+      await flow.sleep("gap", 1); // A handled failure would excuse a step that began with it.
       void branch("never");
       await flow.sleep("pause", 1);
       return later.catch(({ message }) => message);

@@ -15,6 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/clients/program"
 )
 
+const withoutAwaiting = "the workflow has returned without awaiting"
+
 // comparison compares jobs with their reference runs.
 type comparison struct {
 	*queue
@@ -75,9 +77,14 @@ func (c *comparison) compareLastRun(
 	}
 	result = program.FailedChild
 	stopped, err := c.compareStop(want, job, record)
-	if stopped {
+	unstarted := c.fatalUnstarted(want, entries)
+	switch {
+	case stopped:
 		c.counts["stopped by cancels"]++
-	} else {
+	case len(unstarted) > 0:
+		c.counts["unstarted calls"]++
+		err = errors.Join(err, compareUnstarted(unstarted, record))
+	default:
 		err = errors.Join(err, compareEnd(want, record))
 		if want.Err == nil && !want.EndsCancelled() {
 			result = string(want.Result)
@@ -116,6 +123,23 @@ func (c *comparison) compareStop(
 		return false, fmt.Errorf("the reference's cancel skips %q", want.Skipped)
 	}
 	return skipped, nil
+}
+
+// fatalUnstarted returns the unstarted calls that make a job dead whose function has returned. Only
+// TypeScript has that rule. Its interpreter races whole functions, so the client never sees a race.
+func (c *comparison) fatalUnstarted(want *program.Reference, entries []*history.Entry) []string {
+	if c.language != "typescript" || !want.Done() || want.Err != nil {
+		return nil
+	}
+	return want.Unstarted(entries)
+}
+
+func compareUnstarted(calls []string, record *almanacv1.JobRecord) error {
+	isNamed := func(call string) bool { return strings.Contains(record.Error, naming(withoutAwaiting, call)) }
+	if record.Status != dead || !slices.ContainsFunc(calls, isNamed) {
+		return fmt.Errorf("the reference returns before %q have started", calls)
+	}
+	return nil
 }
 
 func (c *comparison) checkNotRun(job randomJob, calls []string) error {

@@ -104,6 +104,10 @@ func (r *repair) run() error {
 			r.counts["repaired"]++
 			return nil
 		}
+		if strings.Contains(record.Error, withoutAwaiting) {
+			r.counts["unstarted calls"]++
+			return nil // The reference agrees, and only a deploy could repair the job.
+		}
 		calls := targets(entries)
 		target := calls[r.random.IntN(len(calls))]
 		fmt.Fprintf(&r.trace, "the rewind to %q has found:\n", target)
@@ -212,7 +216,11 @@ func (r *repair) compareStage(record *almanacv1.JobRecord) error {
 	for name, discarded := range r.commits {
 		commits[name] += discarded
 	}
-	return errors.Join(compareEnd(want, record), r.compareSteps(want), compareCommits(r.queue.commits(r.job.Job), commits))
+	endErr := compareEnd(want, record)
+	if unstarted := r.fatalUnstarted(want, entries); len(unstarted) > 0 {
+		endErr = compareUnstarted(unstarted, record)
+	}
+	return errors.Join(endErr, r.compareSteps(want), compareCommits(r.queue.commits(r.job.Job), commits))
 }
 
 // readChildren takes the results of children from their records.

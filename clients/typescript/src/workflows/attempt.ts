@@ -14,6 +14,7 @@ import {
   heldErrors,
   isCancelled,
   notAwaited,
+  notStarted,
   rewindCommand,
   StepError,
   signalsUnread,
@@ -21,7 +22,6 @@ import {
 } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
-import { isTouched } from "./interest.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
 import type { StepLimits } from "./limits.js";
 import { StepRunner } from "./steps.js";
@@ -303,14 +303,16 @@ export class WorkflowAttempt {
     return { value, finish: { run, signals }, warning: unread > 0 ? signalsUnread(unread) : undefined };
   }
 
-  /** Returns an error for an open call that will never succeed, and that cannot have lost a race. */
+  /** Returns an error for an open call that will never succeed, and that has not evidently lost a race. */
   #findForgotten(): Error | undefined {
     const execution = this.#execution;
-    const skipped = this.#unstarted().find((call) => execution.endedDirectlyAfter(call) || !isTouched(call.promise));
-    if (skipped) return notAwaited(skipped.id);
+    for (const call of this.#unstarted()) {
+      if (execution.endedDirectlyAfter(call) || execution.isForgotten(call)) return notAwaited(call.id);
+      if (!execution.raced && !execution.hasStarted(call)) return notStarted(call.id);
+    }
     for (const call of execution.calls("step", "transaction")) {
       const error = call.thrown ?? this.#writer.failures.errors.get(call);
-      if (error !== undefined && !isTouched(call.promise)) return notAwaited(call.id, error);
+      if (error !== undefined && execution.isForgotten(call)) return notAwaited(call.id, error);
     }
     return undefined;
   }

@@ -109,12 +109,23 @@ export function stepStalled(call: string, how: string): AlmanacError {
   return new AlmanacError("step_stalled", `"${call}" has no time limit, and ${how}`, { remedy });
 }
 
+const awaitEveryCall =
+  "await every call, and replace forEach(async ...) with for...of or await Promise.all(items.map(...))";
+
 /** `cause` is the call's error, if it has failed. */
 export function notAwaited(call: string, cause?: unknown): AlmanacError {
   const failure = cause === undefined ? "" : `, which has failed: ${summarize(cause).message}`;
   const message = `the workflow has returned without awaiting "${call}"${failure}`;
-  const remedy = "await every call, and replace forEach(async ...) with for...of or await Promise.all(items.map(...))";
-  return new AlmanacError("step_skipped", message, { remedy, cause });
+  return new AlmanacError("step_skipped", message, { remedy: awaitEveryCall, cause });
+}
+
+/** The call's branch may also have lost a race between two functions, which the client cannot see. */
+export function notStarted(call: string): AlmanacError {
+  const join = "if you catch the failure of a branch, wait for the others with Promise.allSettled";
+  const example = "Promise.race([work(), flow.sleep(...).then(...)])";
+  const race = `in a race between two functions, replace one with a promise of the flow, as in ${example}`;
+  const message = `the workflow has returned without awaiting "${call}", which has not started`;
+  return new AlmanacError("step_skipped", message, { remedy: `${awaitEveryCall}; ${join}; ${race}` });
 }
 
 /** It is only a warning, because the call may belong to the loser of a race. */

@@ -29,6 +29,13 @@ export interface Restart {
   readonly signals: number[];
 }
 
+/** The error with which a step has ended. */
+interface Failure {
+  readonly error: unknown;
+  /** Whether the function has made a call or ended as soon as it saw the error. */
+  reacted: boolean;
+}
+
 /** A signal that a receive has taken. */
 interface Receipt {
   readonly signal: number;
@@ -58,6 +65,8 @@ export class Execution {
   inPast: boolean;
   /** The first call that the cancel has ended, although it may have been cleaning up after a failure. */
   skippedCleanup: string | undefined;
+  /** Whether the promise of a call, or one that derives from it, has been in a race. */
+  raced = false;
   /** What the function has returned or thrown. Its other branches may still be cleaning up. */
   result: Result | undefined;
   /** The result, once no cleanup is open. From then on, no call begins. */
@@ -76,11 +85,16 @@ export class Execution {
   /** The receives whose callback or calling function was still waiting when the function continued. */
   readonly #overtaken = new Set<string>();
   readonly #sleeps: Open[] = [];
-  /** The errors with which steps have ended. */
-  readonly #failures = new Map<Open, unknown>();
+  readonly #failures = new Map<Open, Failure>();
+  /** The calls that some attempt has started, according to the entries so far. */
+  readonly #started = new Set<string | undefined>();
+  readonly #noteRace = (): void => {
+    this.raced = true;
+  };
   #cancelError: object | undefined;
   #refusal: Refusal | undefined;
   #turn = 0;
+  #resultTurn: number | undefined;
   #fault: Error | undefined;
   #afterFailure = false;
 
@@ -100,6 +114,7 @@ export class Execution {
     } catch (error) {
       this.result = { error };
     }
+    this.#resultTurn = this.#turn;
     await nextTurn();
     this.#finishTurn();
     this.notify();
@@ -117,11 +132,29 @@ export class Execution {
 
   /** Returns an error if the function has ignored the failure of a step, or has never used a sleep. */
   findIgnored(): Error | undefined {
-    for (const [{ id, promise }, error] of this.#failures) {
-      if (!isTouched(promise) || isUnhandled(error)) return notAwaited(id, error);
+    for (const [call, { error }] of this.#failures) {
+      const isIgnored = !isTouched(call.promise) || isUnhandled(error);
+      if (isIgnored && !this.#beganWithHandledFailure(call)) return notAwaited(call.id, error);
     }
-    const sleep = this.#sleeps.find(({ promise }) => !isTouched(promise));
+    const sleep = this.#sleeps.find((call) => this.isForgotten(call));
     return sleep && notAwaited(sleep.id);
+  }
+
+  /** Whether nothing has waited for a call, and no failure explains that. */
+  isForgotten(call: Open): boolean {
+    return !isTouched(call.promise) && !this.#beganWithHandledFailure(call);
+  }
+
+  /** In `try { await a; await b } catch`, the failure of `a` keeps the function from awaiting `b`. */
+  #beganWithHandledFailure({ turn }: Open): boolean {
+    let followsUnhandled = false;
+    for (const [other, { error, reacted }] of this.#failures) {
+      if (other.turn !== turn || !isTouched(other.promise)) continue;
+      // A forgotten Promise.all swallows each failure after its first, which must not count as handling it.
+      if (isUnhandled(error)) followsUnhandled = true;
+      else if (reacted || !followsUnhandled) return true;
+    }
+    return false;
   }
 
   /** Whether a call is open that is not cancellable. It postpones both a cancel and the end. */
@@ -161,7 +194,7 @@ export class Execution {
       this.unstored.push(began);
     }
     const { at: beganAt, until } = began;
-    const interest = call.kind === "receive" ? new Interest() : undefined;
+    const interest = call.kind === "receive" ? new Interest(this.#noteRace) : undefined;
     const { promise, resolve, reject } = Promise.withResolvers<unknown>();
     // Spreading the call into a copy would be one of the largest costs of a step.
     const open = Object.assign(call, {
@@ -179,7 +212,7 @@ export class Execution {
     if (call.kind === "sleep") this.#sleeps.push(open);
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
-    return interest?.watch(promise) ?? track(promise);
+    return interest?.watch(promise) ?? track(promise, this.#noteRace);
   }
 
   /**
@@ -217,11 +250,16 @@ export class Execution {
   }
 
   /**
-   * Whether the function has ended without seeing any outcome since it made a call. Unlike the loser of
-   * a race, such a call has never had a chance.
+   * Whether the function has made a call, returned and ended without seeing any outcome in between.
+   * Unlike the loser of a race, such a call has never had a chance.
    */
   endedDirectlyAfter(call: Open): boolean {
-    return call.turn === this.#turn;
+    return call.turn === this.#turn && call.turn === this.#resultTurn;
+  }
+
+  /** It follows from the history, so a crash or a retry does not change the answer. */
+  hasStarted({ id }: Open): boolean {
+    return this.#started.has(id);
   }
 
   hasMade(id: string): boolean {
@@ -283,6 +321,7 @@ export class Execution {
 
   /** Shows a stored entry to the function, and lets it run after each outcome. */
   async apply(entry: Entry, signals: readonly JobStep[]): Promise<void> {
+    this.#noteStarted(entry);
     this.#noteChildren(entry);
     // These calls put the earlier failures into the past, where a retry could take no other path.
     if (this.result && requiredCalls(entry).length > 0) this.forgettable.clear();
@@ -299,10 +338,20 @@ export class Execution {
       const reacted = this.#made.size > callsBefore || this.result !== undefined;
       if (call && reacted) this.#noteOvertaken(call);
       if (call && !reacted) this.#noteIgnored(call);
+      const failure = call && this.#failures.get(call);
+      if (failure) failure.reacted = reacted;
     }
     // None of these calls has started. If they were stored, they would put the rest of this entry
     // into the past, where a retry of the dead job could make no new call.
     if (this.end) this.unstored.length = 0;
+  }
+
+  /** A step starts before any further outcome is stored. Transactions and children wait for their turn. */
+  #noteStarted({ began = [], outcomes = [], retrying = {}, published }: Entry): void {
+    const steps = began.filter(({ call }) => this.open.get(call)?.kind === "step");
+    for (const { call } of [...steps, ...outcomes]) this.#started.add(call);
+    for (const call of Object.keys(retrying)) this.#started.add(call);
+    if (published) this.#started.add(published.call);
   }
 
   #noteChildren({ published, collected }: Entry): void {
@@ -327,7 +376,7 @@ export class Execution {
     try {
       call.resolve(unwrap(call, outcome, signals));
     } catch (error) {
-      if (isStep(call)) this.#failures.set(call, error);
+      if (isStep(call)) this.#failures.set(call, { error, reacted: false });
       if (!isCancellable(call)) this.failedCleanups.add(error);
       // The function can no longer throw this error, but a failed cleanup must make the job dead.
       if (this.#threwCancelled && !isCancellable(call)) this.result = { error };

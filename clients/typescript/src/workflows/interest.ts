@@ -7,35 +7,43 @@ const combinatorFrame = /^.*\n\s*at (?:Promise|Function)\.(race|any|all|allSettl
 
 /** Returns the kind of the combinator that has called a running method `then`, if one has. */
 function callerOf(then: (...args: never[]) => unknown): "race" | "join" | undefined {
-  const name = combinatorFrame.exec(`${(captureCaller(then) as Error).stack}`)?.[1];
+  // One frame is cheap to print, and the application's own limit may be 0.
+  const { stackTraceLimit } = Error;
+  Reflect.set(Error, "stackTraceLimit", 1);
+  const site = captureCaller(then) as Error;
+  Reflect.set(Error, "stackTraceLimit", stackTraceLimit);
+  const name = combinatorFrame.exec(`${site.stack}`)?.[1];
   if (name === undefined) return undefined;
   return name.startsWith("all") ? "join" : "race";
 }
 
-/** Calls `note` when a promise, or one that derives from it, enters a race. */
-function onRace(promise: Promise<unknown>, note: () => void): Promise<unknown> {
-  const then = (onValue: Callback, onError: Callback): Promise<unknown> => {
-    if (callerOf(then) === "race") note();
-    return onRace(Promise.prototype.then.call(promise, onValue, onError), note);
-  };
-  // biome-ignore lint/suspicious/noThenProperty: this is a promise
-  return Object.defineProperty(promise, "then", { value: then });
+const touched = new WeakSet<object>();
+const raceListeners = new WeakMap<object, () => void>();
+
+function trackedThen(this: Promise<unknown>, onValue: Callback, onError: Callback): Promise<unknown> {
+  const noteRace = raceListeners.get(this) as () => void;
+  if (callerOf(trackedThen) === "race") noteRace();
+  return track(Promise.prototype.then.call(this, onValue, onError), noteRace);
 }
 
-const touched = new WeakSet<object>();
-
-// An `await`, a combinator and each method of a promise read `constructor`.
 const tracking = Object.create(Promise.prototype, {
+  // An `await`, a combinator and each method of a promise read `constructor`.
   constructor: {
     get(): PromiseConstructor {
       touched.add(this);
       return Promise;
     },
   },
+  // biome-ignore lint/suspicious/noThenProperty: this is the prototype of a promise
+  then: { value: trackedThen },
 });
 
-/** Prepares a promise for `isTouched`. Unlike an Interest, this is cheap enough for every step. */
-export function track(promise: Promise<unknown>): Promise<unknown> {
+/**
+ * Prepares a promise for `isTouched`, and calls `noteRace` when it enters a race, or one that its
+ * methods derive from it does. Unlike an Interest, this is cheap enough for every step.
+ */
+export function track(promise: Promise<unknown>, noteRace: () => void): Promise<unknown> {
+  raceListeners.set(promise, noteRace);
   return Object.setPrototypeOf(promise, tracking);
 }
 
@@ -53,6 +61,12 @@ export class Interest {
   /** The uses by a join, or by a callback whose own promise is in no race. */
   #plainUses = 0;
   #raced = false;
+  readonly #noteRace: () => void;
+
+  /** It calls `noteRace` as `track` does. */
+  constructor(noteRace: () => void) {
+    this.#noteRace = noteRace;
+  }
 
   /** Whether the function has the promise's value, or will have it once there is one. */
   get used(): boolean {
@@ -74,6 +88,7 @@ export class Interest {
     const then = (onValue: Callback, onError: Callback): Promise<unknown> => {
       const caller = callerOf(then);
       const isRace = caller === "race";
+      if (isRace) this.#noteRace();
       const uses = this.#uses;
       const next = Promise.prototype.then.call(promise, isRace ? this.#enter(onValue) : onValue, onError);
       // These reads of `constructor` are no uses: that of the native method, and a race's before it.
@@ -83,9 +98,12 @@ export class Interest {
       this.#uses++;
       if (caller === "join") this.#plainUses += 2; // A join has read `constructor` too.
       // A function that returns the promise also passes two callbacks.
-      if (caller === "join" || onError) return next;
+      if (caller === "join" || onError) return track(next, this.#noteRace);
       this.#plainUses++;
-      return onRace(next, () => this.#plainUses--);
+      return track(next, () => {
+        this.#plainUses--;
+        this.#noteRace();
+      });
     };
     // An `await` does not call `then`, but it reads `constructor`.
     const get = (): PromiseConstructor => {

@@ -101,6 +101,8 @@ type Statement struct {
 
 func (s Statement) isWait() bool { return s.Op == Sleep || s.Op == Receive || s.Op == Children }
 
+func (s Statement) hasEffect() bool { return s.Op != Sleep && s.Op != Receive }
+
 // Succeeds reports whether a step or a transaction succeeds within its attempts.
 func (s Statement) Succeeds() bool { return s.Hangs == "" && s.Fails < s.Attempts }
 

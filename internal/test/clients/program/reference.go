@@ -102,6 +102,26 @@ func (r *Reference) Unread() []Signal { return r.unread }
 // Open returns the open calls, sorted.
 func (r *Reference) Open() []string { return slices.Sorted(maps.Keys(r.open)) }
 
+// Unstarted returns the open calls with effects that no worker has started, according to a history.
+// A step starts before the next outcome is stored. Transactions and children wait for their turn.
+func (r *Reference) Unstarted(entries []*history.Entry) []string {
+	started := map[string]bool{}
+	for _, entry := range entries {
+		for _, began := range entry.Began {
+			if r.open[began.Call].Op == Step {
+				started[began.Call] = true
+			}
+		}
+		for call := range entry.Retrying {
+			started[call] = true
+		}
+		if entry.Published != nil {
+			started[entry.Published.Call] = true
+		}
+	}
+	return slices.DeleteFunc(r.Open(), func(text string) bool { return started[text] || !r.open[text].hasEffect() })
+}
+
 // End ends a call, and runs the function until it waits again.
 func (r *Reference) End(text string) error {
 	done := r.Done()
@@ -219,8 +239,7 @@ func (r *Reference) call(s Statement, suffix string, resume func(string, error))
 			return text
 		}
 	}
-	hasEffect := s.Op != Sleep && s.Op != Receive
-	r.open[text] = openCall{Statement: s, resume: resume, mayCleanUp: r.afterFailure && hasEffect}
+	r.open[text] = openCall{Statement: s, resume: resume, mayCleanUp: r.afterFailure && s.hasEffect()}
 	return text
 }
 
