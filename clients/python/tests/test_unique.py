@@ -33,12 +33,12 @@ def test_id_is_taken_until_the_job_ends_and_handles_follow_the_newest(almanac, n
 
 def test_dead_task_does_not_block_a_unique_enqueue(almanac_node):
     queue = almanac_node.client.queue("q")
-    hopeless = queue.task(name="hopeless")(lambda: fail(GiveUp("no"))).using(**UNIQUE)
+    backup = queue.task(name="backup")(lambda fails: fail(GiveUp("no")) if fails else "done").using(**UNIQUE)
     with almanac_node.serve([queue]):
-        error_of(hopeless.enqueue())
-    almanac_node.advance(8 * 86_400)
-    again = hopeless.enqueue()
-    assert (again.duplicate, again.info().status) == (False, "ready")
+        error_of(backup.enqueue(True))
+        almanac_node.advance(8 * 86_400)
+        again = backup.enqueue(False)
+        assert (again.duplicate, again.result(TIMEOUT)) == (False, "done")
 
 
 def test_asyncio_client_publishes_and_commits_with_the_option(node, topic):
