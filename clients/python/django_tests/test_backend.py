@@ -260,6 +260,21 @@ def test_call_that_fails_at_the_commit_does_not_drop_the_later_ones(tasks):
     assert finished(kept).return_value == 3
 
 
+def test_calls_are_sent_in_order_before_a_hook_of_the_application_fails(tasks, caplog):
+    ended = default_task_backend.handle(finished(tasks.add.enqueue(1, 1)).id)
+    with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012
+        transaction.on_commit(lambda: 1 / 0)
+        waiting = tasks.approve.enqueue()
+        handle = default_task_backend.handle(waiting.id)
+        with transaction.atomic():
+            handle.send_signal("approved", "discarded")
+            transaction.set_rollback(True)
+        ended.send_signal("late")
+        handle.send_signal("approved", "kept")
+    assert finished(waiting).return_value == "kept"
+    assert "its job has ended" in caplog.text
+
+
 @pytest.mark.parametrize("backend", ["default", "outbox"])
 def test_job_that_is_too_large_is_refused_before_the_commit(tasks, backend):
     with transaction.atomic(), pytest.raises(AlmanacError, match="exceeds the limit"):
@@ -317,8 +332,23 @@ def test_enqueue_does_not_wait_for_the_transaction_of_a_test_case(tasks):
         def runTest(self):
             assert finished(tasks.add.enqueue(1, 2)).return_value == 3
 
+    assert_passes(Case())
+
+
+def test_test_case_captures_only_the_calls_of_its_block(tasks):
+    class Case(TestCase):
+        def runTest(self):
+            transaction.on_commit(lambda: 1 / 0)
+            with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
+                result = tasks.add.enqueue(1, 2)
+            assert finished(result).return_value == 3
+
+    assert_passes(Case())
+
+
+def assert_passes(case):
     outcome = unittest.TestResult()
-    unittest.TestSuite([Case()]).run(outcome)
+    unittest.TestSuite([case]).run(outcome)
     assert (outcome.testsRun, outcome.errors, outcome.failures) == (1, [], [])
 
 

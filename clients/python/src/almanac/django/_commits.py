@@ -4,6 +4,7 @@ All state is in the connections' `on_commit` hooks, so that a rollback discards 
 """
 
 import logging
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -49,11 +50,12 @@ def when_committed(action: Callable[[], T], outbox: str | None = None) -> T | No
         try:
             action()
         except Exception as error:  # Django would drop all later hooks.
+            logger.exception("A call has failed after the commit")  # Another hook may prevent the report.
             errors.append(error)
 
     for connection in _in_atomic():
         report = _Report(_take_errors(connection))
-        connection.on_commit(partial(note_commit, connection.alias, report.errors))
+        _add_call(connection, _Call(note_commit, connection.alias, report.errors))
         # Unlike `on_commit`, this outlasts the rollback of a savepoint.
         connection.run_on_commit.append((set(), report, False))
     return None
@@ -81,6 +83,20 @@ def find_uncommitted(job: Address) -> NewEvent | None:
     return next((hook.jobs[job] for hook in hooks if isinstance(hook, _Uncommitted) and job in hook.jobs), None)
 
 
+class _Call(partial[None]):
+    """The hook of a delayed call."""
+
+
+def _add_call(connection: Any, call: _Call) -> None:
+    """Put a call before the application's hooks, because Django drops all hooks after a failure."""
+    hooks = connection.run_on_commit
+    if any(map(_is_from_test_case, connection.atomic_blocks)):
+        position = len(hooks)  # `captureOnCommitCallbacks` expects new hooks at the end.
+    else:
+        position = bisect_left(hooks, True, key=lambda entry: not isinstance(entry[1], _Call))
+    hooks.insert(position, (set(connection.savepoint_ids), call, False))
+
+
 @dataclass
 class _Uncommitted:
     jobs: Mapping[Address, NewEvent]
@@ -98,8 +114,6 @@ class _Report:
 
     def __call__(self) -> None:
         if self.is_last and self.errors:
-            for error in self.errors[1:]:
-                logger.error("A further call has failed after the commit", exc_info=error)
             raise self.errors[0]
 
 
@@ -126,8 +140,12 @@ def _in_atomic() -> list[Any]:
     return [
         connection
         for connection in connections.all(initialized_only=True)
-        if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+        if not all(map(_is_from_test_case, connection.atomic_blocks))
     ]
+
+
+def _is_from_test_case(block: object) -> bool:
+    return getattr(block, "_from_testcase", False)
 
 
 def _has_manual_transaction(connection: Any) -> bool:
