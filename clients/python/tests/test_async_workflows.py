@@ -287,6 +287,61 @@ def test_call_that_is_not_awaited_makes_the_job_dead(start, case):
     assert message in error_of(order)
 
 
+async def outlast_failure(flow):
+    """Return once the step "charge", which has begun before, has failed."""
+    await flow.step("pack", asyncio.sleep, 0.05)
+    await flow.step("ship", int)
+
+
+@pytest.mark.parametrize("case", ["step", "nested task", "after a handled failure"])
+def test_failure_that_nothing_has_looked_at_makes_the_job_dead(start, case):
+    @start
+    async def order(flow):
+        if case == "after a handled failure":
+            with suppress(StepError):
+                await flow.step("coupon", fail, attempts=1)
+
+        async def charge():
+            call = flow.step("charge", fail, attempts=1)
+            await (asyncio.gather(call) if case == "nested task" else call)
+
+        asyncio.create_task(charge())  # noqa: RUF006
+        await outlast_failure(flow)
+
+    assert "without handling the failure of the step 'charge'" in error_of(order)
+
+
+@pytest.mark.parametrize("case", ["awaited", "cancelled", "loser", "below a loser", "sibling", "gather"])
+def test_failure_that_the_function_has_handled_or_dropped_is_not_forgotten(start, case):
+    @start
+    async def order(flow):
+        def charge():
+            return asyncio.create_task(flow.step("charge", fail, attempts=1))
+
+        async def branch():
+            task = charge()
+            await flow.receive("never")
+            await task
+
+        task = asyncio.create_task(branch()) if case == "below a loser" else charge()
+        if "loser" in case:
+            await asyncio.wait([task, asyncio.create_task(asyncio.sleep(0))], return_when=asyncio.FIRST_COMPLETED)
+        await outlast_failure(flow)
+        with suppress(StepError):
+            if case == "awaited":
+                await task
+            elif case == "cancelled":
+                task.cancel()
+            elif case == "sibling":
+                await asyncio.create_task(flow.step("mail", fail, attempts=1))
+                await task
+            elif case == "gather":
+                await asyncio.gather(task, flow.step("mail", fail, attempts=1), return_exceptions=True)
+        return True
+
+    assert order.result(TIMEOUT)
+
+
 def test_calls_that_a_failure_or_the_function_has_dropped_are_not_forgotten(start):
     @start
     async def order(flow):

@@ -174,6 +174,7 @@ class AsyncFlow(BaseFlow):
         assert call.outcome
         if "error" in call.outcome or "cancel" in call.outcome:
             self._coroutines.clear()  # The exception can keep the function from the calls that it has prepared.
+            self._loop.note_exception()
         if self._end is not None:
             self._note_unseen_outcome(call)
         return call
@@ -235,7 +236,7 @@ class AsyncFlow(BaseFlow):
             self._attempt.steps.interrupt()
         value, error = self._end or (None, None)
         if error is None:
-            error = self._check_return(value)
+            error = self._check_return(value) or self._find_forgotten_failure()
         if self._cleanup_failure and any(isinstance(leaf, Cancelled) for leaf in leaves(error)):
             error = self._cleanup_failure
         if error is None or self._replay.cancelled:
@@ -260,6 +261,18 @@ class AsyncFlow(BaseFlow):
         # An unfinished task, such as the loser of a race, may hold calls that it has not reached.
         if not self._loop.has_unfinished_tasks and (problem := find_unawaited("flow", self._coroutines)):
             self._replay.decide(GiveUp(problem))
+
+    def _find_forgotten_failure(self) -> GiveUp | None:
+        for error in self._loop.forgotten_errors():
+            for failure in leaves(error):
+                if isinstance(failure, StepError):
+                    verdict = GiveUp(
+                        f"the workflow has returned without handling the failure of the step {failure.step!r}; "
+                        f"await or cancel its task: {failure}"
+                    )
+                    verdict.__cause__ = failure
+                    return verdict
+        return None
 
     def _is_cleaning_up(self) -> bool:
         return any(not call.cancellable for call in self._replay.open.values())

@@ -8,7 +8,7 @@ import asyncio
 import itertools
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import suppress
 from contextvars import Context
 from types import CodeType
@@ -71,6 +71,16 @@ class PrivateLoop(_WithoutIO):
         for task in self._tasks:
             awaited = task._fut_waiter  # type: ignore[attr-defined]
             task.has_missed_cancel = type(awaited) is asyncio.Future and task not in parents
+
+    def note_exception(self) -> None:
+        """The current task gets an exception, which can keep it from awaiting the existing ones."""
+        if task := current_task():
+            task.tasks_at_exception = len(self._tasks)
+
+    def forgotten_errors(self) -> list[BaseException | None]:
+        """Return the errors of the tasks that nothing has looked at, dropped or interrupted."""
+        excused = max(task.tasks_at_exception for task in self._tasks if not task.has_lost_error)
+        return [task._exception for task in self._tasks[excused:] if task._log_traceback and task.is_forgotten]
 
     def unretrieved_errors(self) -> list[BaseException | None]:
         """Return what asyncio would report only when it frees the tasks."""
@@ -177,6 +187,8 @@ class _Task(asyncio.Task[Any]):
     code: CodeType | None = None
     parent: "_Task | None" = None
     has_missed_cancel = False
+    tasks_at_exception = 0
+    """The number of the loop's tasks when a call last raised an exception in this one."""
 
     def __init__(self, number: int, coroutine: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._number = number
@@ -188,6 +200,22 @@ class _Task(asyncio.Task[Any]):
     def has_ended(self) -> bool:
         """Unlike `done`, it does not count as a use."""
         return super().done()
+
+    @property
+    def is_forgotten(self) -> bool:
+        """A task that the function has dropped, such as the loser of a race, excuses its own."""
+        return self.interest.forgotten and not any(task.interest.dropped for task in self._lineage())
+
+    @property
+    def has_lost_error(self) -> bool:
+        """Whether this task or an ancestor has ended with an error that nothing has retrieved."""
+        return any(task._log_traceback for task in self._lineage())
+
+    def _lineage(self) -> Iterator["_Task"]:
+        task: _Task | None = self
+        while task:
+            yield task
+            task = task.parent
 
     def __hash__(self) -> int:
         """`TaskGroup` and `wait` keep tasks in sets, whose order must not depend on addresses."""
