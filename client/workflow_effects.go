@@ -10,12 +10,15 @@ import (
 // checkEffect halts a workflow that has an effect outside its steps, because each replay would
 // repeat it. The verb and the name describe the effect.
 func checkEffect(ctx context.Context, verb, name string) error {
+	if ctx.Value(stepKey{}) != nil { // This spares a step the cost of identifying its goroutine.
+		return nil
+	}
 	if a := workflow.OfGoroutine(); a != nil {
 		return a.RefuseEffect(verb, name)
 	}
 	// The function may have started this goroutine, unless a step has, with the flow's context.
 	flow, inFlow := ctx.Value(flowKey{}).(*Flow)
-	if inFlow && ctx.Value(stepKey{}) == nil && !flow.attempt.InStep() {
+	if inFlow && !flow.attempt.InStep() {
 		return flow.attempt.RefuseEffect(verb, name)
 	}
 	return nil

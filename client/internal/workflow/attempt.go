@@ -213,6 +213,8 @@ func (a *Attempt) enter() error {
 
 // resolve gives each call its outcome, or returns the error that ends the attempt.
 func (a *Attempt) resolve(calls []*Call) error {
+	functions.count.Add(-1) // The function can have no effect meanwhile.
+	defer functions.count.Add(1)
 	if err := a.refreshIfStale(); err != nil {
 		return err
 	}

@@ -11,7 +11,9 @@ import (
 // not identify them, because a function may use any context, and so may its steps.
 var functions struct {
 	attempts sync.Map
-	count    atomic.Int64 // spares other programs the cost of goroutineID
+	// count omits the functions that are waiting in a call, which is most of their time. While
+	// it is zero, other goroutines are spared the cost of goroutineID.
+	count atomic.Int64
 }
 
 func (a *Attempt) register() {
