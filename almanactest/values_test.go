@@ -215,6 +215,36 @@ func TestTaskStatesAndChecksTheFormOfItsBytes(t *testing.T) {
 	wantError(t, errorOf(h.Result(k.ctx)), "a []byte needs base64")
 }
 
+func TestTaskStatesAndChecksTheFormOfItsResultsBytes(t *testing.T) {
+	k := startTasks(t)
+	var runs atomic.Int32
+	encode := client.NewTask[string, []byte](mail, "encode", client.TaskOptions{})
+	decode := client.NewTask[[]byte, string](mail, "decode", client.TaskOptions{})
+	k.serve(
+		encode.Handler(func(_ context.Context, text string) ([]byte, error) {
+			runs.Add(1)
+			return []byte(text), nil
+		}),
+		decode.Handler(func(_ context.Context, data []byte) (string, error) { return string(data), nil }),
+	)
+	asText := func(header string) client.EnqueueOptions {
+		return client.EnqueueOptions{Headers: []client.Header{{Name: header, Value: []byte("text")}}}
+	}
+	caller := client.NewTask[string, string](mail, "encode", client.TaskOptions{})
+	refused := must(caller.Using(asText("task-result-bytes")).Enqueue(k.ctx, k.c, "note"))(t)
+	wantError(t, errorOf(refused.Result(k.ctx)), "annotate pydantic.Base64Bytes")
+	equal(t, runs.Load(), 0)
+
+	// The form in one direction says nothing about the other.
+	encoded := must(encode.Using(asText("task-bytes")).Enqueue(k.ctx, k.c, "note"))(t)
+	equal(t, string(must(encoded.Result(k.ctx))(t)), "note")
+	decoded := must(decode.Using(asText("task-result-bytes")).Enqueue(k.ctx, k.c, []byte("note")))(t)
+	equal(t, must(decoded.Result(k.ctx))(t), "note")
+
+	stored, _, _ := k.c.Events.Get(k.ctx, "mail", must(encode.Enqueue(k.ctx, k.c, "note"))(t).Event())
+	equal(t, fmt.Sprintf("%s", stored.Headers), "[{task encode} {task-result-bytes base64}]")
+}
+
 func TestWorkflowDiesIfItEnqueuesOutsideAStep(t *testing.T) {
 	w := startWorkflows(t)
 	h := w.run(func(flow *client.Flow) error {

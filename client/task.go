@@ -20,12 +20,13 @@ import (
 
 const headerTask = "task"
 
-// headerBytes states how the enqueuer represents bytes. JSON cannot tell, because a text such as
-// "note" is also valid base64.
+// These headers state how the enqueuer represents the bytes in the arguments and in the result.
+// JSON cannot tell, because a text such as "note" is also valid base64.
 const (
-	headerBytes   = "task-bytes"
-	bytesAsBase64 = "base64"
-	bytesAsText   = "text"
+	headerBytes       = "task-bytes"
+	headerResultBytes = "task-result-bytes"
+	bytesAsBase64     = "base64"
+	bytesAsText       = "text"
 )
 
 // TaskOptions are the settings of a task or a workflow, which its workers enforce.
@@ -51,7 +52,8 @@ type TaskOptions struct {
 // A value arrives unchanged, or is refused. The client refuses a field that JSON would omit, such
 // as an unexported one, unless it has the tag `json:"-"`. It matches names regardless of case and
 // underscores, ignores unknown members, and leaves missing fields at zero. It refuses an object of
-// which no member fits, null for a number, and an integer that a float would round.
+// which no member fits, an integer that a float would round, and null for a number, or for a struct
+// or a time inside a value.
 type Task[A, R any] struct {
 	declaration
 	using EnqueueOptions
@@ -89,14 +91,14 @@ type TaskHandler struct {
 // [Events.Work], so it can use steps, [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 	return t.bind(func(ctx context.Context, j *job) (zero R, _ error) {
-		argument, err := argumentOf[A](values.Strict, j, j.event.Payload)
+		argument, err := argumentOf[A, R](values.Strict, j, j.event.Payload)
 		if err != nil {
 			record, loadErr := j.record.Load()
 			if loadErr != nil {
 				return zero, loadErr
 			}
 			if len(record.Steps) > 0 { // A worker of 0.5.0 may have started the job, which must finish.
-				argument, err = argumentOf[A](values.Lenient, j, j.event.Payload)
+				argument, err = argumentOf[A, R](values.Lenient, j, j.event.Payload)
 			}
 		}
 		if err != nil {
@@ -119,12 +121,26 @@ func (t Task[A, R]) bind(f func(context.Context, *job) (R, error)) TaskHandler {
 }
 
 // argumentOf decodes the argument in a payload of the job.
-func argumentOf[A any](d values.Decoding, j *job, payload []byte) (zero A, _ error) {
-	if d == values.Strict && headerValue(j.event.Headers, headerBytes) == bytesAsText && values.HasBytes[A]() {
-		return zero, rpcerr.Invalid("cannot decode the task's arguments: the caller has sent bytes as text, " +
-			"but a []byte needs base64; in Python, send base64.b64encode(data).decode()")
+func argumentOf[A, R any](d values.Decoding, j *job, payload []byte) (zero A, _ error) {
+	if d == values.Strict {
+		if err := checkBytes[A, R](j.event.Headers); err != nil {
+			return zero, err
+		}
 	}
 	return decodeArgument[A](d, payload, headerValue(j.event.Headers, headerCron) == "1")
+}
+
+// checkBytes refuses a job whose enqueuer uses text where the task uses base64.
+func checkBytes[A, R any](headers []Header) error {
+	if headerValue(headers, headerBytes) == bytesAsText && values.HasBytes[A]() {
+		return rpcerr.Invalid("cannot decode the task's arguments: the caller has sent bytes as text, " +
+			"but a []byte needs base64; in Python, send base64.b64encode(data).decode()")
+	}
+	if headerValue(headers, headerResultBytes) == bytesAsText && values.HasBytes[R]() {
+		return rpcerr.Invalid("the caller would read the result's bytes as text, but a []byte is base64; " +
+			"in Python, annotate pydantic.Base64Bytes instead of bytes")
+	}
+	return nil
 }
 
 func headerValue(headers []Header, name string) string {

@@ -42,7 +42,7 @@ func runFunction[A, R any](flow *Flow, f func(*Flow, A) (R, error)) (zero R, _ e
 		Kwargs A
 	}
 	payload := a.Payload(flow.job.event.Payload)
-	argument, err := argumentOf[A](a.DecodingOf[payloadShape](payload), flow.job, payload)
+	argument, err := argumentOf[A, R](a.DecodingOf[payloadShape](payload), flow.job, payload)
 	if err != nil && a.HasHistory() {
 		return zero, a.Halt(workflow.ArgumentMismatch(err))
 	}

@@ -14,7 +14,7 @@ import (
 // adapt prepares JSON for the decoder of a shape. It rewrites the forms of other languages, and
 // refuses the values that the decoder would change. It leaves all other errors to the decoder.
 func adapt(data []byte, s *shape, quoted bool) ([]byte, error) {
-	if s.kind == kindOther {
+	if s.kind == kindOther && !s.notNull {
 		return data, nil
 	}
 	a := adapters.Get().(*adapter)
@@ -90,6 +90,11 @@ func (a *adapter) value(s *shape, quoted bool) error {
 	switch next := a.decoder.PeekKind(); {
 	case s.kind == kindInteger || s.kind == kindDuration || s.kind == kindFloat:
 		return a.number(s, quoted)
+	case s.notNull && next == 'n':
+		if err := a.decoder.SkipValue(); err != nil {
+			return err
+		}
+		return a.refuse("null is not a value of type %v; use *%[1]v if the value is optional", s.goType)
 	case s.kind == kindPointer && next != 'n':
 		return a.value(s.element, quoted)
 	case s.kind == kindAny && next == '0':

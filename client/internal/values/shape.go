@@ -34,6 +34,7 @@ type shape struct {
 	fields   []*field // of a struct, the least deeply embedded first
 	byName   map[string]*field
 	open     bool // the struct has an embedded map, which takes all other members
+	notNull  bool // null would become a struct of zeros
 	hasBytes bool // set only in the result of shapeOf
 }
 
@@ -67,7 +68,7 @@ func (b *shapeBuilder) build(t reflect.Type) *shape {
 	if s := b.built[t]; s != nil {
 		return s
 	}
-	s := &shape{goType: t, kind: kindOf(t)}
+	s := &shape{goType: t, kind: kindOf(t), notNull: losesNull(t)}
 	b.built[t] = s
 	switch s.kind {
 	case kindPointer, kindList, kindMap:
@@ -112,6 +113,23 @@ func hasOwnDecoding(t reflect.Type) bool {
 	return pointer.Implements(reflect.TypeFor[jsonv2.UnmarshalerFrom]()) ||
 		pointer.Implements(reflect.TypeFor[jsonv2.Unmarshaler]()) ||
 		pointer.Implements(reflect.TypeFor[encoding.TextUnmarshaler]())
+}
+
+// losesNull reports whether a type is a struct with data that has no representation for null.
+func losesNull(t reflect.Type) bool {
+	if t.Kind() != reflect.Struct || t.NumField() == 0 {
+		return false
+	}
+	if t == reflect.TypeFor[time.Time]() { // Its UnmarshalJSON ignores null.
+		return true
+	}
+	switch reflect.New(t).Interface().(type) {
+	case jsonv2.Unmarshaler, jsonv2.UnmarshalerFrom, jsonv2.Marshaler, jsonv2.MarshalerTo:
+		return false // The type itself may read or write null.
+	case interface{ Scan(any) error }:
+		return false // The zero value of a type such as sql.Null means null.
+	}
+	return true
 }
 
 // addFields searches the embedded structs breadth first, because an outer field hides an inner one.

@@ -66,7 +66,11 @@ func (d Decoding) Decode[T any](data []byte) (v T, err error) {
 		err = json.Unmarshal(data, &v)
 		return v, err
 	}
-	data, err = adapt(data, shapeOf(reflect.TypeFor[T]()), false)
+	s := shapeOf(reflect.TypeFor[T]())
+	if s.notNull && string(data) == "null" { // It is the result of a job whose handler has not run.
+		return v, nil
+	}
+	data, err = adapt(data, s, false)
 	if err != nil {
 		return v, err
 	}

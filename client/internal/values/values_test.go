@@ -2,10 +2,12 @@ package values
 
 import (
 	"bytes"
+	"database/sql"
 	"encoding/json"
 	"fmt"
 	"math"
 	"math/big"
+	"net/netip"
 	"reflect"
 	"strings"
 	"testing"
@@ -97,6 +99,34 @@ func TestDecodeRefusesNullForANumber(t *testing.T) {
 	refuses[refund](t, `{"user_id": null}`, `in the member "user_id": null`)
 	decodes[[]*int](t, `[null]`, "[<nil>]")
 	decodes[any](t, `[null]`, "[<nil>]")
+}
+
+// optional writes null itself, so it must also read it.
+type optional struct{ Value int }
+
+func (optional) MarshalJSON() ([]byte, error) { return []byte("null"), nil }
+
+func TestDecodeRefusesNestedNullForAStruct(t *testing.T) {
+	type invoice struct {
+		LastRefund refund
+		Due        time.Time
+	}
+	refuses[invoice](t, `{"LastRefund": null}`, "at /LastRefund, null is not a value of type values.refund")
+	refuses[invoice](t, `{"last_refund": null}`, "use *values.refund")
+	refuses[invoice](t, `{"due": null}`, "use *time.Time")
+	refuses[[]netip.Addr](t, `[null]`, "use *netip.Addr")
+	if _, err := Lenient.Decode[invoice]([]byte(`{"LastRefund": null, "due": null}`)); err != nil {
+		t.Error(err)
+	}
+
+	decodes[refund](t, `null`, "{0 0}")
+	decodes[[]*refund](t, `[null]`, "[<nil>]")
+	decodes[[]*time.Time](t, `[null]`, "[<nil>]")
+	decodes[[]struct{}](t, `[null]`, "[{}]")
+	decodes[[]optional](t, `[null]`, "[{0}]")
+	decodes[[]sql.Null[int]](t, `[null]`, "[{0 false}]")
+	decodes[[]sql.NullString](t, `[null]`, "[{ false}]")
+	decodes[[]json.RawMessage](t, `[null]`, fmt.Sprint([]json.RawMessage{[]byte("null")}))
 }
 
 func TestDecodeConvertsDurations(t *testing.T) {

@@ -163,6 +163,31 @@ def test_caller_states_that_its_bytes_are_text(almanac, queue, annotation, heade
     assert almanac.get_event(queue.name, id=task.enqueue(b"bm90ZQ==").id).headers.get("task-bytes") == header
 
 
+@pytest.mark.parametrize(
+    ("annotation", "header"),
+    [(bytes, b"text"), (list[bytes], b"text"), (Base64Bytes, None), (tuple[bytes, Base64Bytes], None), (str, None)],
+)
+def test_caller_states_that_it_reads_bytes_as_text(almanac, queue, annotation, header):
+    @queue.task()
+    def download() -> annotation: ...
+
+    headers = almanac.get_event(queue.name, id=download.enqueue().id).headers
+    assert (headers.get("task-bytes"), headers.get("task-result-bytes")) == (None, header)
+
+
+def test_worker_checks_the_bytes_of_arguments_and_result_separately(almanac, queue):
+    @queue.task()
+    def decode(data: Base64Bytes) -> bytes:
+        return data
+
+    def enqueue(header):
+        return queue.reference(decode.name).using(headers={header: "base64"}).enqueue("bm90ZQ==")
+
+    almanac.start_serving([queue])
+    assert enqueue("task-bytes").result(TIMEOUT) == "note"
+    assert "reads the result's bytes as base64" in error_of(enqueue("task-result-bytes"))
+
+
 @pytest.fixture
 def resume(almanac, queue):
     """Returns a function that starts a workflow with a history, as an older worker has left it."""

@@ -11,7 +11,7 @@ from almanac._core.verdicts import GiveUp
 from almanac._events import records
 from almanac._events.job import Job
 from almanac._tasks.conversion import Arguments, Converter, JsonArguments
-from almanac._tasks.format import BYTES_HEADER, decode_arguments
+from almanac._tasks.format import BYTES_HEADER, RESULT_BYTES_HEADER, decode_arguments
 from almanac._tasks.unset import Unset, read_unset
 from almanac._workflows.calls import Reading, StepCall
 from almanac._workflows.history import Outcome, Restart, StoredArguments
@@ -33,7 +33,10 @@ class Codec:
         """Return the arguments of the job's event, or raise `GiveUp`."""
         if job.headers.get(BYTES_HEADER) == b"base64":
             with reading_arguments(self.name):
-                self.converter.check_base64()
+                self.converter.check_base64_arguments()
+        if job.headers.get(RESULT_BYTES_HEADER) == b"base64":
+            with reading_arguments(self.name):
+                self.converter.check_base64_result()
         return self._load(job.payload, read_unset(job.headers, job.payload))
 
     def load_run(self, job: Job, stored: StoredArguments | None) -> Arguments:

@@ -45,8 +45,15 @@ class Converter:
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
         return args, kwargs
 
-    def check_base64(self) -> None:
+    def check_base64_arguments(self) -> None:
         """Raise TypeError if the task would misread a caller whose bytes are base64."""
+
+    def check_base64_result(self) -> None:
+        """Raise TypeError if a caller whose bytes are base64 would misread the result."""
+
+    def reads_result_as_text(self) -> bool:
+        """Report whether `load_result` takes UTF-8 text for bytes, and never base64."""
+        return False
 
     def dump_loaded(self, loaded: Arguments) -> JsonArguments | None:
         """Write a workflow's arguments with what `load_arguments` has added, if it can add any."""

@@ -12,6 +12,8 @@ GROUP = "workers"
 CRON_HEADER = "task-cron"
 BYTES_HEADER = "task-bytes"
 """How the caller has written bytes: as `text` or as `base64`. No reader could tell them apart."""
+RESULT_BYTES_HEADER = "task-result-bytes"
+"""How the caller will read the bytes in the result."""
 
 
 def new_id() -> str:

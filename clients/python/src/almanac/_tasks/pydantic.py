@@ -15,7 +15,7 @@ from almanac._core.signatures import annotation_of, signature
 from almanac._core.warnings import warn_once
 from almanac._tasks.conversion import Arguments, Converter, JsonArguments
 from almanac._tasks.pydantic_reading import Reader, respell
-from almanac._tasks.pydantic_schemas import has_text_bytes, warn_about_future
+from almanac._tasks.pydantic_schemas import has_encoded_bytes, has_text_bytes, warn_about_future
 from almanac._tasks.pydantic_values import Adapter, Dumped, differ, dump, dump_untyped, load, mark_unset, unset_tree
 from almanac._tasks.unset import Unset
 from almanac._workflows.calls import Reading
@@ -79,9 +79,18 @@ class _ByAnnotation(Converter):
         mark_unset({"args": args, "kwargs": kwargs}, unset)
         return args, kwargs
 
-    def check_base64(self) -> None:
-        if self._reading.is_strict and self._has_text_bytes:
+    def check_base64_arguments(self) -> None:
+        if self._reading.is_strict and self._takes_text_bytes:
             raise TypeError("the caller sends bytes as base64; annotate pydantic.Base64Bytes instead of bytes")
+
+    def check_base64_result(self) -> None:
+        if self._reading.is_strict and self._returns_text_bytes:
+            raise TypeError(
+                "the caller reads the result's bytes as base64; annotate pydantic.Base64Bytes instead of bytes"
+            )
+
+    def reads_result_as_text(self) -> bool:
+        return self._returns_text_bytes
 
     def dump_loaded(self, loaded: Arguments) -> JsonArguments:
         for name, adapter in self._adapters.copy().items():  # Another thread may add one.
@@ -118,8 +127,14 @@ class _ByAnnotation(Converter):
         return loaded
 
     @cached_property
-    def _has_text_bytes(self) -> bool:
-        for name in [*self._signature.parameters, "return"]:
+    def _returns_text_bytes(self) -> bool:
+        """In a type with both forms, the base64 may be all that the other side treats as bytes."""
+        adapter = self._adapter("return")
+        return adapter is not None and has_text_bytes(adapter) and not has_encoded_bytes(adapter)
+
+    @cached_property
+    def _takes_text_bytes(self) -> bool:
+        for name in self._signature.parameters:
             # Only a decorator can supply an argument whose type is unusable.
             with suppress(TypeError, pydantic.PydanticUserError):
                 adapter = self._adapter(name)

@@ -15,6 +15,11 @@ def has_text_bytes(adapter: TypeAdapter[Any]) -> bool:
     return any(node.get("type") == "bytes" for node in _nodes(adapter, skip=_decodes_bytes))
 
 
+def has_encoded_bytes(adapter: TypeAdapter[Any]) -> bool:
+    """Report whether a type has bytes that it decodes, as from base64."""
+    return any(map(_decodes_bytes, _nodes(adapter)))
+
+
 def warn_about_future(what: str, adapter: TypeAdapter[Any]) -> None:
     """Warn of a type whose values become invalid while a workflow waits."""
     if any(node.get("now_op") == "future" for node in _nodes(adapter)):

@@ -21,7 +21,7 @@ from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
 from almanac._tasks.database import Connection, DatabaseOption, check_destination, database_of, execute_async
-from almanac._tasks.format import BYTES_HEADER, new_id
+from almanac._tasks.format import BYTES_HEADER, RESULT_BYTES_HEADER, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
 from almanac._tasks.signal_or_start import deliver, encode_start
@@ -161,6 +161,8 @@ class BaseTask(Generic[P, R, Tx]):
         headers = {**(event.headers or {}), "task": self._header}
         if dumped.has_text_bytes:
             headers[BYTES_HEADER] = "text"
+        if self._converter.reads_result_as_text():
+            headers[RESULT_BYTES_HEADER] = "text"
         event.headers = add_unset(headers, payload, dumped.unset)
         return Call(self._queue, event, self._converter, loss)
 

@@ -6,7 +6,7 @@ import threading
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
-from almanac import Almanac, JobError
+from almanac import Almanac, Handle, JobError
 from pydantic import Base64Bytes, BaseModel, TypeAdapter
 
 TIME = datetime(2031, 5, 6, 7, 8, 9, 123456, tzinfo=timezone.utc)
@@ -63,6 +63,11 @@ def plain_bytes(value: bytes) -> int:
     return len(value)
 
 
+@queues["go"].task(name="bytes")
+def read_as_text(value: str) -> bytes:
+    raise NotImplementedError
+
+
 def call(language: str, name: str, *args: object, **kwargs: object) -> Any:
     return queues[language].reference(name).enqueue(*args, **kwargs).result()
 
@@ -72,9 +77,9 @@ def check(language: str, name: str, sent: object, annotation: Any, want: object)
     assert got == want, f"{language} has returned the {name} {got!r}"
 
 
-def check_refusal(language: str, name: str, sent: object, want: str) -> None:
+def check_refusal(handle: Handle[Any], want: str) -> None:
     try:
-        got = call(language, name, sent)
+        got = handle.result()
     except JobError as error:
         got = error
     assert want in str(got), got
@@ -88,6 +93,7 @@ with almanac, almanac.start_serving([own]):
         check(language, "integer", {"id": str(INTEGER)}, Account, Account(id=INTEGER))
         print("checked", language, flush=True)
     assert call("go", "refund", user_id=17, amount_cents=4200) == "17 4200"
-    check_refusal("go", "bytes", b"note", "needs base64")
+    check_refusal(queues["go"].reference("bytes").enqueue(b"note"), "needs base64")
+    check_refusal(read_as_text.enqueue(base64.b64encode(BYTES).decode()), "annotate pydantic.Base64Bytes")
     print("checked forms", flush=True)
     threading.Event().wait()
