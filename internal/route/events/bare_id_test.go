@@ -61,7 +61,11 @@ func TestSearchRefusesWhileARangeIsUnreachable(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		m := w.at(1)
-		topic := m.create(t, wire.CreateTopic{Name: "t", Partitions: searchedPartitions}).Topic
+		// A chain would keep serving reads without its replication.
+		created, err := m.events.CreateTopic(t.Context(),
+			wire.CreateTopic{Name: "t", Partitions: searchedPartitions, Protocol: base.ProtocolRaft})
+		must(err)
+		topic := created.Topic
 		rangeOf := func(id, key string) base.RangeID {
 			p := events.PartitionOf(new(later(id, key)), searchedPartitions, 0)
 			ctx, cancel := m.router.WithTimeout(t.Context())
@@ -89,7 +93,7 @@ func TestSearchRefusesWhileARangeIsUnreachable(t *testing.T) {
 		<-time.After(15 * time.Second)
 
 		m.wantCancel(t, bare(keyless), timeline.ResultCancelled)
-		_, err := m.events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{bare("a")})
+		_, err = m.events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{bare("a")})
 		if err == nil || !strings.Contains(err.Error(), "cannot search all partitions") {
 			t.Errorf("the search ends with %v", err)
 		}
