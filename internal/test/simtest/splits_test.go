@@ -139,6 +139,9 @@ func (m *nemesis) split() {
 	if w.splits == mostSplits && !w.cfg.Grow || len(w.ranges) == mostRanges || !w.load.events.started {
 		return
 	}
+	if w.hasPlacement() && !w.catalogued {
+		return // The first records would omit the range, and placement would drop it.
+	}
 	part := keys.Partition(partition(base.Partition(w.rng.IntN(partitions))))
 	last := w.keysSoFar() - 1
 	switch {
