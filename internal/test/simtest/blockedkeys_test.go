@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"hash/fnv"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -26,7 +27,20 @@ func (m *member) exhausts(d *wire.Delivery) bool {
 	h := fnv.New32a()
 	_, _ = h.Write([]byte(d.Event.MessageID + " exhausts"))
 	mayBlock := m.w.blocksKeys() && m.group == orderedGroup && len(d.Event.OrderingKey) > 0
-	return mayBlock && !d.Replayed && h.Sum32()%4 != 0
+	return mayBlock && !d.Replayed && h.Sum32()%4 != 0 && m.w.canBlockKeys(d.Partition)
+}
+
+// canBlockKeys reports whether a partition's range has reached the level for that. Its leader
+// raises it only after a heartbeat has told that node the cluster's level.
+func (w *World) canBlockKeys(id base.PartitionID) bool {
+	owner := w.owner(keys.Partition(id))
+	return slices.ContainsFunc(w.nodes, func(n *node) bool {
+		if !n.up {
+			return false
+		}
+		v := n.store.Replica(owner.Range)
+		return v != nil && v.Level >= timeline.BlockedKeysLevel
+	})
 }
 
 // exhaust reports a delivery as the last that its worker allows.
