@@ -590,7 +590,6 @@ func TestStreamRejectsMessageThatIsTooLargeToDecode(t *testing.T) {
 func TestCronosKeepsSlowReadersConnected(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
-	o.ClientTimeout = time.Second
 	n := start(t, o)
 	c := newCronosClient(t, n)
 	var batch []*cronosdb.Event
@@ -600,6 +599,11 @@ func TestCronosKeepsSlowReadersConnected(t *testing.T) {
 	}
 	_, err := c.PublishBatch(c.ctx, &cronosdb.PublishBatchRequest{Events: batch})
 	c.check(err)
+	// On a busy machine, the batch itself could exceed the short timeout.
+	stop(n)
+	o.ClientTimeout = time.Second
+	n = start(t, o)
+	c = newCronosClient(t, n)
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(64<<10))
 	c.check(err)
