@@ -46,10 +46,10 @@ rejects applications as unavailable until "almanac restore" has ended.
 TLS: a node that is reachable from other machines uses TLS by default. If you do not pass
 --certs, the node keeps its certificates in the subdirectory "certs" of its data directory.
 
-Leader leases: by default, a leader relies on its clock to serve reads without contacting other
-nodes. If a hypervisor pauses its machine, it may briefly serve stale reads when it resumes. To
-prevent that, pass --leases=false. Each read, write and batch of events then takes one more round
-trip between nodes. The flag has no effect on reads with the consistency level "local".
+Leases: by default, a Raft leader confirms its reads with a quorum, and only chains rely on the
+clock to serve reads locally. --leases=true lets Raft leaders do that too, which saves a round
+trip, and --leases=false lets no range do it. A node that relies on its clock may briefly serve
+stale reads after a hypervisor has paused its machine.
 
 Configuration: you can also set every flag in a YAML file (--config) or in an environment
 variable. For example, the flag --data-dir corresponds to the YAML key "data-dir" and to the

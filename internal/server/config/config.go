@@ -72,8 +72,10 @@ func Flags(f *pflag.FlagSet) {
 			"\"manage\" or \"admin\" permission")
 	span(f, "max-clock-offset", 500*time.Millisecond,
 		"largest difference between a node's wall clock and the cluster's time that counts as healthy")
-	f.Bool("leases", true, "use clock-based leader leases, so that reads need not contact other nodes. Set to false "+
-		"if a hypervisor may pause the machine")
+	f.String("leases", "chains", "which ranges trust the clock to serve reads without contacting other nodes: "+
+		"chains, true (all) or false (none). Those ranges can serve stale reads after a hypervisor has paused the "+
+		"machine")
+	f.Lookup("leases").NoOptDefVal = "true"
 	span(f, "down-after", 5*time.Minute,
 		"how long a node may be unreachable before the cluster rebuilds its replicas on other nodes. Use the same "+
 			"value on all nodes")
@@ -233,7 +235,7 @@ func build(k *koanf.Koanf) (*Config, error) {
 			Audit:           s.path("audit"),
 			PushAllow:       s.networks("push-allow", list(k, "push-allow")),
 			MaxClockOffset:  s.duration("max-clock-offset"),
-			RoundsOnly:      !setting(s, "leases", strconv.ParseBool, "use true or false"),
+			Leases:          setting(s, "leases", node.ParseLeases, "use chains, true or false"),
 			DownAfter:       s.duration("down-after"),
 			TimerResolution: s.duration("timer-resolution"),
 			CronosNodeID:    s.text("cronos-node-id"),

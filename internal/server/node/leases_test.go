@@ -13,7 +13,7 @@ import (
 // Nodes with leases disabled serve all requests, but contact other replicas first.
 func TestNodesWithoutLeases(t *testing.T) {
 	t.Parallel()
-	nodes, c := chained(t, func(o *Options) { o.RoundsOnly = true })
+	nodes, c := chained(t, func(o *Options) { o.Leases = LeasesForNone })
 	put(t, c, "a", "1")
 	wantValue(t, c, "a", "1")
 	k := c.WithKeyspace("k")

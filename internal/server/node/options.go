@@ -67,10 +67,7 @@ type Options struct {
 	CronosNodeID string
 
 	MaxClockOffset time.Duration // default 500 ms
-	// RoundsOnly disables read leases. The node then confirms each read by exchanging a round of
-	// messages with other replicas. Unlike leases, such a round is safe even if the node's clock
-	// can stall.
-	RoundsOnly bool
+	Leases         Leases
 	// DownAfter is how long a node can be unresponsive before the cluster replaces its replicas.
 	// The default is 5 minutes. Only the setting on the system range's leader takes effect.
 	DownAfter     time.Duration

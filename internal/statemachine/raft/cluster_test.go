@@ -194,6 +194,7 @@ func (c *cluster) start(p *peer, restarted bool) {
 			Range: testRange, Replica: p.id, Config: p.config, HardState: p.hard, Applied: p.applied,
 			Log: p.log, Tick: testTick, ElectionTicks: testElection, Restarted: restarted, Started: c.clock(p),
 		},
+		LeaderLease: true,
 	}
 	if c.options != nil {
 		c.options(&o)

@@ -153,7 +153,8 @@ func (m *Machine) leased() bool {
 
 // Confirm reports whether this replica was certainly the leader at some instant at or after the
 // time `since`. It accepts two kinds of evidence:
-//   - The replica holds the leader lease. This does not count if byRound is set.
+//   - The replica holds the leader lease. This counts only with Options.LeaderLease, and not if
+//     byRound is set.
 //   - A quorum has acknowledged a round that was sent at or after `since`.
 //
 // Without such evidence, Confirm makes sure that a round is in flight, and returns false. Call it
@@ -166,7 +167,7 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 		return false
 	}
 	switch m.wake(); {
-	case !byRound && m.leased():
+	case m.opts.LeaderLease && !byRound && m.leased():
 		return true
 	case r.quorum != 0 && r.quorum >= since:
 		return true

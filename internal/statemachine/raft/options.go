@@ -22,6 +22,10 @@ import (
 type Options struct {
 	replication.Start
 
+	// LeaderLease lets the leader confirm its leadership by its lease, and so by its clock, instead
+	// of a quorum round. A follower grants vote leases either way.
+	LeaderLease bool
+
 	HeartbeatTicks int              // ticks between a leader's heartbeats; 0 means 3
 	Cache          entrycache.Share // memory budget shared by the entry caches of all ranges; nil means unlimited
 	CacheBytes     int              // limit on this range's entry cache; 0 means 1 MiB

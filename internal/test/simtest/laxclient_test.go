@@ -20,6 +20,9 @@ func (c *laxClient) String() string { return "the client whose reads may be old"
 // startLax starts a client whose reads may be old. Mutations that have nothing to do with it are
 // found without it, by the seeds that always found them.
 func (l *load) startLax(w *World) {
+	if w.hidesPauses() && w.leasing() != leasesForNone {
+		return // A replica measures the age of its data on its own clock.
+	}
 	if w.cfg.Mutation == nil || w.cfg.Mutation.lax {
 		c := &laxClient{w: w}
 		l.clients = append(l.clients, c)

@@ -201,6 +201,7 @@ func (n *node) open() error {
 		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			o := n.w.raft
 			o.Start, o.Logger, o.Cache = s, n.w.logger(n.id), recent
+			o.LeaderLease = n.w.leasing() == leasesForAll
 			return raft.New(o)
 		}, base.ProtocolChain: n.w.chain},
 		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers,

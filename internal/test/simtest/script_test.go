@@ -224,6 +224,7 @@ func (s *script) start(t *testing.T, a args) (string, error) {
 	if a.named["protocol"] == base.ProtocolChain.String() {
 		cfg.Protocol = base.ProtocolChain
 	}
+	cfg.ReadLeases = readLeases(a.named["leases"])
 	w := newWorld(cfg)
 	s.w, w.manual = w, true
 	w.flushEvery = a.duration("flush", 200*time.Millisecond)

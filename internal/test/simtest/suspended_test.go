@@ -1,6 +1,8 @@
 package simtest
 
 import (
+	"strings"
+	"testing"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -9,16 +11,48 @@ import (
 // Hypervisors pause machines, for snapshots and to move them. Then monotonic time stands still.
 // Mostly the wall clock is right when the machine goes on, so the node notices.
 
-// trusts says whether nodes trust their clocks, and hold leases. In every eighth random run they
-// don't, and then a pause may leave both clocks behind.
-func (w *World) trusts() bool { return w.cfg.Seed%8 != 5 || w.cfg.Mutation != nil || w.manual }
+// readLeases is a value of the nodes' flag --leases.
+type readLeases string
+
+const (
+	leasesForChains readLeases = "chains"
+	leasesForAll    readLeases = "true"
+	leasesForNone   readLeases = "false"
+)
+
+// leasing returns the nodes' setting. Six of eight random runs have the product's default.
+func (w *World) leasing() readLeases {
+	switch {
+	case w.cfg.ReadLeases != "":
+		return w.cfg.ReadLeases
+	case w.cfg.Mutation != nil: // many of the injected bugs concern leases
+		return leasesForAll
+	case w.manual:
+		return leasesForChains
+	case w.cfg.Seed%8 == 3:
+		return leasesForAll
+	case w.cfg.Seed%8 == 5:
+		return leasesForNone
+	}
+	return leasesForChains
+}
+
+// hidesPauses reports whether a pause may leave both clocks behind, so that the node cannot see it.
+// No read of the run may then depend on a clock. With the default setting, that excludes chains and
+// reads of bounded staleness, so only some of those runs hide their pauses.
+func (w *World) hidesPauses() bool {
+	if w.leasing() == leasesForChains {
+		return w.cfg.Seed%4 == 2 && !w.chained() && !w.cfg.Switch
+	}
+	return w.leasing() == leasesForNone
+}
 
 // steady judges the node's clock at each use of a lease.
 func (n *node) steady() clock.Steady {
-	if n.w.trusts() {
-		return n.clock.leaps.Steady
+	if n.w.leasing() == leasesForNone {
+		return clock.Never
 	}
-	return clock.Never
+	return n.clock.leaps.Steady
 }
 
 // suspend pauses a node's machine. Its connections break, and others are there soon after it goes
@@ -41,7 +75,7 @@ func (m *nemesis) suspend(n *node) {
 	}
 	m.healLater(d, d+500*time.Millisecond)
 	m.stepped = true // a wall clock that is set back meanwhile would hide the pause
-	if w.trusts() || len(w.nodes) < 3 {
+	if !w.hidesPauses() || len(w.nodes) < 3 {
 		m.later(d+time.Millisecond, d+2*time.Millisecond, func() { m.stepped = false })
 		return
 	}
@@ -53,5 +87,40 @@ func (m *nemesis) suspend(n *node) {
 func (m *nemesis) suspendOrderer(*node) {
 	if _, n := m.w.anyRange(); n != nil {
 		m.suspend(n)
+	}
+}
+
+// A hypervisor stops both clocks of the node that leads the keys and the oracle, so the node cannot
+// see the pause. With a lease it then serves a stale value, which shows that the test can tell.
+func TestHiddenPauseGivesNoStaleRead(t *testing.T) {
+	for _, leases := range []readLeases{"", leasesForAll} {
+		s := newScript(0)
+		do := func(line string) string {
+			answer, err := s.do(t, strings.Fields(line))
+			if err != nil {
+				t.Fatalf("%s: %v", line, err)
+			}
+			return answer
+		}
+		do("start nodes=3 seed=13 leases=" + string(leases))
+		do("lead system,keys n1")
+		do("put a=old via=n1")
+		n, pausedAt := s.w.node(1), s.w.mono()
+		n.clock.stop()
+		do("pause n1")
+		do("partition n1")
+		do("expect leader keys n2,n3")
+		do("expect leader system n2,n3")
+		if answer := do("put a=new via=n2"); answer != "ok" {
+			t.Fatalf("the put during the pause: %s", answer)
+		}
+		n.clock.step = pausedAt.Sub(s.w.mono())
+		do("resume n1")
+		for _, read := range []string{"get a newest", "get a"} {
+			answer := do(read + " via=n1 to=n1 within=50ms")
+			if stale := answer == "old"; stale != (leases == leasesForAll) {
+				t.Errorf("with leases=%q, %q returned %q", leases, read, answer)
+			}
+		}
 	}
 }

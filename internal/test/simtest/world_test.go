@@ -56,6 +56,8 @@ type Config struct {
 	Limited bool
 	// Workflows gives some jobs of the first group steps, waits and signals.
 	Workflows bool
+	// ReadLeases selects the ranges that serve reads under a lease. By default the seed decides.
+	ReadLeases readLeases
 	// Liveness is set by the tests of lasting faults. Queues are then large enough for all
 	// requests, and nodes do not learn that a cut has broken their connections.
 	Liveness bool
