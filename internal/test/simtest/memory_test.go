@@ -245,6 +245,9 @@ func TestMemoryDoesNotGrow(t *testing.T) {
 	if len(w.broken) > 0 {
 		t.Fatal(w.broken)
 	}
+	for _, c := range []census{before, after} {
+		delete(c, "replication.Bodies.chunk") // a buffer of constant size, whose fill is arbitrary
+	}
 	t.Logf("%d elements and bytes with 100 keys and 1000 events, %d with ten times as many", before.sum(), after.sum())
 	if after.sum() > before.sum()+before.sum()/4 {
 		t.Errorf("memory grew with what is stored:\n%v\nthen\n%v", before, after)
