@@ -42,6 +42,7 @@ func (l *protocolSwitcher) machine(
 		DiskSlow:      l.speed.slow,
 		FsyncTime:     l.speed.fsyncTime,
 		Flow:          l.flowOf(d.Range),
+		FeatureLevel:  l.features.Level,
 		Tick:          o.Tick,
 		ElectionTicks: o.ElectionTicks,
 		Restarted:     restarted,

@@ -15,7 +15,7 @@ type body struct {
 	kind pb.MessageType
 	term uint64
 	// commit is the sender's commit index, but at most the last index that the receiver has in its
-	// log.
+	// log. In a pre-vote and its response, commit and hint are the index and term of a commit mark.
 	commit uint64
 	// In a rejection of an append, hint is the highest index at which the logs may match. If
 	// `sleeps` is set, it is the length of the sleep in nanoseconds, or 0 if that has no limit.

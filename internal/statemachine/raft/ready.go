@@ -61,9 +61,13 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 		m.rounds.reset(m.node.Status().Config.Voters)
 	}
 	m.offers = nil
+	committedChange := m.storage.members.note(out.Committed)
+	if committedChange { // the change may remove this leader, so its commit notices must not wait
+		m.notices.await(m.now, replication.Awaited{Index: m.status.Commit})
+	}
 	m.messages(&rd, &out)
 	m.release(&out)
-	if m.storage.members.note(out.Committed) {
+	if committedChange {
 		m.persistCommit(&out)
 	}
 	m.end(&out)
@@ -206,6 +210,7 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 		// the snapshot.
 		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
 	}
+	m.addCommitMark(&own)
 	node := m.storage.members.nodeOf(to)
 	return replication.Outgoing{Node: node, Urgent: m.urgent(own.kind, node), Message: replication.Message{
 		Range: m.opts.Range, From: m.opts.Replica, To: to,

@@ -53,6 +53,7 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 		m.timeoutNow = &in.message
 	}
 	m.afterStep(&got)
+	m.followCommitMark(&got)
 	return nil
 }
 

@@ -40,6 +40,8 @@ type Start struct {
 	FsyncTime func(now clock.Mono) time.Duration
 	// Flow is shared by the replicas whose entries share connections. It may be nil.
 	Flow Flow
+	// FeatureLevel returns the level that all nodes are known to support (K12). It may be nil.
+	FeatureLevel func() uint32
 
 	// Restarted is false only for a newly created replica. A restarted replica might have forgotten
 	// a vote lease that it granted earlier. A vote lease is a promise not to help elect another
@@ -48,6 +50,11 @@ type Start struct {
 	// Started is the start time of the process. Any vote lease that the replica forgot in a restart
 	// was granted before this time.
 	Started clock.Mono
+}
+
+// HasLevel reports whether all nodes support a feature level. Without FeatureLevel, they do.
+func (s *Start) HasLevel(level uint32) bool {
+	return s.FeatureLevel == nil || s.FeatureLevel() >= level
 }
 
 // Flow tracks whether the connections that carry entries to other nodes are moving. One range
