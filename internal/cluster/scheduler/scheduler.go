@@ -152,6 +152,7 @@ type Worker struct {
 	active      []*member // the replicas that have work in the current iteration of the worker loop
 	spare       []*member
 	iteration   Iteration
+	now         clock.Mono   // the time of the latest iteration
 	begun       uint64       // number of log writes submitted to the committer
 	ended       uint64       // number of log writes that the committer has completed
 	saveWaiters []saveWaiter // callbacks registered by AfterSaves, oldest first
@@ -260,7 +261,11 @@ func (w *Worker) Iterate() bool {
 	// Read the clock only after draining the mailbox, so that all drained requests arrived before
 	// the time `now`. A lease that is valid at `now` then proves that the lease still held after
 	// each request arrived (T1, K4).
-	now := w.opts.Clock.Mono()
+	//
+	// No two iterations have the same time, even if the clock is coarse or has been stopped.
+	// Otherwise a round of an earlier iteration could confirm a request that arrived after it.
+	now := max(w.opts.Clock.Mono(), w.now+1)
+	w.now = now
 	for _, m := range mails {
 		if w.failed {
 			w.drainMail(m)
@@ -279,6 +284,7 @@ func (w *Worker) Iterate() bool {
 			m.item.Reject(NotHosted(m.rng))
 		}
 	}
+	clear(mails) // the mailbox reuses the slice, which would keep a whole burst of items in memory
 	if w.failed {
 		return false
 	}

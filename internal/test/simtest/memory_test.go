@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"reflect"
@@ -133,9 +134,11 @@ func (w *World) most(field string) int {
 		return w.unsaved + ranges*(l.MaxMessageBytes+1024)
 	case "tracker.Inflights.buffer":
 		return 3 * ranges * l.MaxInflightMessages
+	case "scheduler.mailbox.items", "scheduler.mailbox.spare":
+		return 1024 + w.mostMail() // responses and notices may exceed a mailbox's limit
 	case "replica.Message.Body":
-		// of messages that a worker has not taken up; those of heartbeats and answers are short
-		return 3 * ranges * l.MaxInflightMessages * 32
+		// Only the mailboxes limit the heartbeats that pile up while a process is paused.
+		return w.mostMail() * 42
 	case ackDeadlinesField:
 		return ranges * 2 * (1024 + 8*credits)
 	case "mvcc.Garbage.Keys": // bytes of the keys that one step deletes; those of effects are long
@@ -155,6 +158,9 @@ func (w *World) most(field string) int {
 	}
 	return 1024
 }
+
+// mostMail returns how many requests and messages fit into the mailboxes of a node's three workers.
+func (w *World) mostMail() int { return 3 * cmp.Or(w.limits.Mailbox, 65536) }
 
 // mostLog returns how many entries a log may have. It is truncated up to the last flush of the
 // state store, except while a follower is catching up.
