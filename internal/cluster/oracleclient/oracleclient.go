@@ -29,6 +29,9 @@ type Options struct {
 	// Leader returns the node that leads the system range, according to this node's replica of that
 	// range. It returns 0 if the leader is unknown or this node has no such replica.
 	Leader func() base.NodeID
+	// Witness returns this node's replica of the system range and its term, or the zero value.
+	// It may be nil.
+	Witness func() wire.Witness
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
 	// Fetched receives how long the oldest request of each fetch has waited. It may be nil.
@@ -75,6 +78,9 @@ const (
 // New returns a Fetcher. The Fetcher does not know the timestamp oracle's time until its first
 // fetch completes.
 func New(o Options) *Fetcher {
+	if o.Witness == nil {
+		o.Witness = func() wire.Witness { return wire.Witness{} }
+	}
 	f := &Fetcher{opts: o}
 	f.requests.Senders = maxFetches
 	f.requests.Weigh, f.requests.Limit = func(r request) int { return r.n }, MaxBatch
@@ -160,8 +166,12 @@ func (f *Fetcher) fetch() {
 	to := f.candidate()
 	f.mu.Unlock()
 	m, began := wire.Timestamps{N: uint32(total * base.TimestampStep)}, f.opts.Clock.Mono()
+	m.Witness = f.opts.Witness()
 	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout,
 		func(body []byte, err error) {
+			if err == nil {
+				err = m.Witness.Check(base.SystemRange, f.opts.Witness())
+			}
 			first, err := f.handleResponse(to, began, body, err)
 			if f.opts.Fetched != nil {
 				f.opts.Fetched(f.opts.Clock.Coarse().Sub(batch[0].at))

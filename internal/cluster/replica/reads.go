@@ -26,8 +26,10 @@ type ReadIndex struct {
 	// If Apply is set, the replica calls Done only after it has applied its log up to the read
 	// index.
 	Apply bool
-	Until clock.Mono  // deadline; 0 means none
-	Trace *wire.Trace // sent with the request if it goes to another node; may be nil
+	// Witness is the replica of the node that has sent the request, if that node offers it.
+	Witness wire.Witness
+	Until   clock.Mono  // deadline; 0 means none
+	Trace   *wire.Trace // sent with the request if it goes to another node; may be nil
 	// Done is called once, on the replica's worker goroutine. It must not block.
 	Done func(wire.ReadIndexReply, error)
 
@@ -85,7 +87,7 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	if r.switching.sealed() {
 		return false
 	}
-	switch reads := r.machine.Reads(now, b.since); reads.Way {
+	switch reads := r.machine.Reads(now, r.confirmFrom(b.since, b.Witness)); reads.Way {
 	case replication.ReadHere:
 		if r.state.Frozen() {
 			return false
@@ -153,7 +155,7 @@ func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
 	last := l.inFlight.readIndex(l.r.state.Applied.Index, l.r.machine.Status().LastIndex, b.Spans)
 	b.reply = wire.ReadIndexReply{At: b.At, Mark: base.LogMark{Index: last, Term: l.r.status.Term}}
 	b.since = now
-	if l.r.machine.Confirm(now, now, false) {
+	if l.r.machine.Confirm(now, l.r.confirmFrom(now, b.Witness), false) {
 		l.r.completeReadIndex(b)
 		return
 	}

@@ -240,6 +240,7 @@ type Replica struct {
 	catchUp   catchUp
 	ticks     uint64
 	visible   atomic.Pointer[Visible]
+	witness   witness
 	clean     Clean
 	size      atomic.Pointer[size]
 	// broken is set after a storage failure. The in-memory state may then be ahead of the store, so
@@ -259,6 +260,7 @@ func New(o Options) *Replica {
 	r.applier.r, r.unsaved.share, r.clean.lease, r.clean.steady = r, o.Unsaved, o.Lease, o.Steady
 	r.applier.requestLog = o.RequestLog.Above(r.state.LastTimestamp)
 	r.status = r.machine.Status()
+	r.witness.replica = r.state.Replica
 	r.switching = switchState{r: r, durable: r.state.Next != 0}
 	r.rebuildTxnTable()
 	r.leaseTimers.load(r)
@@ -520,6 +522,7 @@ func (r *Replica) Finish(now clock.Mono) bool {
 func (r *Replica) noteRole(now clock.Mono) {
 	was := r.status
 	r.status = r.switching.status()
+	r.witness.term.Store(r.status.Term) // Collect comes here before it sends any vote
 	began := r.status.IsLeader && (!was.IsLeader || was.Term != r.status.Term)
 	if was.IsLeader && (began || !r.status.IsLeader) {
 		r.stopLeading(r.notLeader())
@@ -544,6 +547,7 @@ func (r *Replica) noteRole(now clock.Mono) {
 // Stop implements scheduler.Replica.
 func (r *Replica) Stop() {
 	cause := fault.New(fault.Stopped, "range %d was stopped on this node", r.id).OnRange(r.id)
+	r.witness.term.Store(0)
 	r.stopLeading(cause)
 	r.appended.failAmbiguous(math.MaxUint64, r.id)
 	rejectAll(r.newest, cause)

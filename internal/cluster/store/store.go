@@ -249,6 +249,7 @@ func Open(o Options) (*Store, error) {
 			}
 			return 0
 		},
+		Witness: func() wire.Witness { return s.witness(base.SystemRange) },
 	})
 	s.sessions = sessions.New(o.Node, o.Peers, o.Transport)
 	s.snapshots = snapshots.New(snapshots.Options{

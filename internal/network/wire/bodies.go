@@ -22,14 +22,24 @@ type Body interface {
 // ReadIndex asks a range's leader for a read index, as in Raft. A replica may serve the read once
 // it has applied the log up to that index (K4).
 type ReadIndex struct {
-	At     base.Timestamp // the read timestamp; 0 asks the leader for a fresh one
-	Newest bool           // the read has no timestamp, and returns the newest versions in this one range
-	Spans  []base.Span    // the spans to read; empty means all keys
+	At      base.Timestamp // the read timestamp; 0 asks the leader for a fresh one
+	Newest  bool           // the read has no timestamp, and returns the newest versions in this one range
+	Spans   []base.Span    // the spans to read; empty means all keys
+	Witness Witness
 }
+
+// Flags of an encoded ReadIndex.
+const (
+	readIndexNewest = 1 << iota
+	readIndexWitness
+	readIndexFlags = 1<<iota - 1
+)
 
 // Append implements Body.
 func (x *ReadIndex) Append(b []byte) []byte {
-	b = codec.AppendBool(binary.AppendUvarint(b, uint64(x.At)), x.Newest)
+	b = binary.AppendUvarint(b, uint64(x.At))
+	b = append(b, codec.Flag(readIndexNewest, x.Newest)|codec.Flag(readIndexWitness, x.Witness.present()))
+	b = x.Witness.append(b)
 	if len(x.Spans) > 0 {
 		b = codec.AppendSpans(b, x.Spans)
 	}
@@ -40,7 +50,14 @@ func (x *ReadIndex) Append(b []byte) []byte {
 func (x *ReadIndex) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.At = base.Timestamp(d.Uvarint())
-	x.Newest = d.Bool()
+	flags := d.Byte()
+	if flags > readIndexFlags {
+		d.Fail("unknown flags %#x", flags)
+	}
+	x.Newest = flags&readIndexNewest != 0
+	if flags&readIndexWitness != 0 {
+		x.Witness.read(&d)
+	}
 	if d.Len() > 0 {
 		x.Spans = d.Spans()
 		if len(x.Spans) == 0 {
@@ -74,16 +91,22 @@ func (x *ReadIndexReply) Decode(b []byte) error {
 
 // Timestamps asks the oracle for timestamps.
 type Timestamps struct {
-	N uint32 // the number of timestamps
+	N       uint32 // the number of timestamps
+	Witness Witness
 }
 
 // Append implements Body.
-func (x *Timestamps) Append(b []byte) []byte { return binary.AppendUvarint(b, uint64(x.N)) }
+func (x *Timestamps) Append(b []byte) []byte {
+	return x.Witness.append(binary.AppendUvarint(b, uint64(x.N)))
+}
 
 // Decode implements Body.
 func (x *Timestamps) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.N = d.Uint32()
+	if d.Len() > 0 {
+		x.Witness.read(&d)
+	}
 	return d.End("Timestamps")
 }
 
