@@ -26,6 +26,9 @@ type ReadIndex struct {
 	// If Apply is set, the replica calls Done only after it has applied its log up to the read
 	// index.
 	Apply bool
+	// TrustsClock lets a Raft leader confirm a read of the newest versions by its lease, even if
+	// the node's other reads need a quorum. It is for callers that depend on clocks anyway.
+	TrustsClock bool
 	// Witness is the replica of the node that has sent the request, if that node offers it.
 	Witness wire.Witness
 	Until   clock.Mono  // deadline; 0 means none
@@ -87,7 +90,11 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	if r.switching.sealed() {
 		return false
 	}
-	switch reads := r.machine.Reads(now, r.confirmFrom(b.since, b.Witness)); reads.Way {
+	from := r.confirmFrom(b.since, b.Witness)
+	if b.TrustsClock && now < r.machine.Status().LeaseUntil {
+		from = 0 // the round that gave the lease suffices
+	}
+	switch reads := r.machine.Reads(now, from); reads.Way {
 	case replication.ReadHere:
 		if r.state.Frozen() {
 			return false

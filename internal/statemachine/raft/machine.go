@@ -363,6 +363,9 @@ func (m *Machine) Status() replication.Status {
 	s.Epoch, s.Campaigning, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 &&
 		s.Leader == 0, m.notices.until
 	s.LeaderUnheard = !s.IsLeader && !m.voteLeaseActive()
+	if m.leased() {
+		s.LeaseUntil = m.leaseUntil()
+	}
 	s.Pending = s.Pending || m.notices.due(m.now) || m.sleep.rousing
 	if s.Quiescent, s.Asleep, s.Idle = m.sleep.asleep, m.sleep.asleep, m.idle(); s.ReadyAt == 0 {
 		s.ReadyAt = m.sleep.alarm

@@ -35,6 +35,8 @@ type Status struct {
 	ReadyAt   clock.Mono // when to call Ready for work that was postponed; 0 if there is no such work
 	// LeaderUnheard is true on a Raft follower that has had no recent message from its leader.
 	LeaderUnheard bool
+	// LeaseUntil is when a Raft leader's lease expires, or 0 if the replica has none.
+	LeaseUntil clock.Mono
 
 	// The remaining fields describe a replica under chain replication, mainly for the placement
 	// service. They are zero under Raft.

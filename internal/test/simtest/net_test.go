@@ -175,7 +175,9 @@ func (p *port) Send(to base.NodeID, class transport.Class, msgs ...wire.Message)
 	ok := true
 	for i := range msgs {
 		m := msgs[i].Replication
-		if m.Range != base.SystemRange {
+		if m.Range == base.SystemRange {
+			p.n.w.systemMessages++
+		} else {
 			p.n.w.dataMessages++
 		}
 		p.n.point("send " + replicationName(m) + " " + rangeNames[m.Range])

@@ -1,7 +1,6 @@
 package simtest
 
 import (
-	"strings"
 	"testing"
 	"time"
 
@@ -95,29 +94,17 @@ func (m *nemesis) suspendOrderer(*node) {
 func TestHiddenPauseGivesNoStaleRead(t *testing.T) {
 	for _, leases := range []readLeases{"", leasesForAll} {
 		s := newScript(0)
-		do := func(line string) string {
-			answer, err := s.do(t, strings.Fields(line))
-			if err != nil {
-				t.Fatalf("%s: %v", line, err)
-			}
-			return answer
-		}
-		do("start nodes=3 seed=13 leases=" + string(leases))
-		do("lead system,keys n1")
-		do("put a=old via=n1")
+		s.must(t, "start nodes=3 seed=13 leases="+string(leases), "lead system,keys n1", "put a=old via=n1")
 		n, pausedAt := s.w.node(1), s.w.mono()
 		n.clock.stop()
-		do("pause n1")
-		do("partition n1")
-		do("expect leader keys n2,n3")
-		do("expect leader system n2,n3")
-		if answer := do("put a=new via=n2"); answer != "ok" {
+		s.must(t, "pause n1", "partition n1", "expect leader keys n2,n3", "expect leader system n2,n3")
+		if answer := s.must(t, "put a=new via=n2"); answer != "ok" {
 			t.Fatalf("the put during the pause: %s", answer)
 		}
 		n.clock.step = pausedAt.Sub(s.w.mono())
-		do("resume n1")
+		s.must(t, "resume n1")
 		for _, read := range []string{"get a newest", "get a"} {
-			answer := do(read + " via=n1 to=n1 within=50ms")
+			answer := s.must(t, read+" via=n1 to=n1 within=50ms")
 			if stale := answer == "old"; stale != (leases == leasesForAll) {
 				t.Errorf("with leases=%q, %q returned %q", leases, read, answer)
 			}

@@ -89,12 +89,13 @@ type World struct {
 	calls *simnet.Network
 	lost  map[[2]base.NodeID]bool // pairs of nodes of which the first will soon hear that the connection broke
 	nodes []*node
-	// dataMessages counts the replication messages of all ranges but the system range.
-	dataMessages int
-	ranges       []base.RangeDescriptor                // as the replicas that know most describe them
-	past         base.RangeDescriptor                  // the last range that was split, before that
-	splits       int                                   // asked for
-	absorbed     map[base.RangeID]base.RangeDescriptor // by their left neighbours
+	// These count the replication messages of the system range, and those of all other ranges.
+	systemMessages, dataMessages int
+
+	ranges   []base.RangeDescriptor                // as the replicas that know most describe them
+	past     base.RangeDescriptor                  // the last range that was split, before that
+	splits   int                                   // asked for
+	absorbed map[base.RangeID]base.RangeDescriptor // by their left neighbours
 
 	catalogued bool // the catalogue has its first records
 	replacing  bool // a node joins, and then another one leaves
