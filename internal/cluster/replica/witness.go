@@ -39,14 +39,11 @@ func (r *Replica) confirmFrom(since clock.Mono, w wire.Witness) clock.Mono {
 	return since
 }
 
-// isQuorumWith reports whether this replica and one other are a majority of a Raft range's voters.
+// isQuorumWith reports whether this replica and one other are a majority of the range's voters.
+// A chain has no voters.
 func (r *Replica) isQuorumWith(other base.ReplicaID) bool {
-	d := &r.state.Descriptor
-	if d.Protocol == base.ProtocolChain {
-		return false
-	}
 	margin := 0
-	for _, m := range d.Replicas {
+	for _, m := range r.state.Descriptor.Replicas {
 		switch {
 		case m.Role.Joint():
 			return false

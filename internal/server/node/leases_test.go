@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"strconv"
 	"testing"
 	"time"
 
@@ -53,4 +54,17 @@ func TestNodesWithoutLeases(t *testing.T) {
 		events[0].Lateness() < 0 {
 		t.Errorf("got %v, %v", events, err)
 	}
+}
+
+func FuzzParseLeases(f *testing.F) {
+	for _, seed := range []string{"chains", "true", "0", "raft"} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		// A boolean keeps the meaning that it had when the flag took nothing else.
+		leases, err := ParseLeases(text)
+		if all, notBool := strconv.ParseBool(text); notBool == nil && (err != nil || all != (leases == LeasesForAll)) {
+			t.Errorf("%q gave %d, %v", text, leases, err)
+		}
+	})
 }
