@@ -36,6 +36,8 @@ const (
 	// reservedDelays is how many target delays a call must have left when it is sent. A call at the
 	// last moment would be wasted work with an unknown outcome.
 	reservedDelays = 4
+	// usualTimeout decides when a call without a deadline is late.
+	usualTimeout = 30 * time.Second
 )
 
 // Window admits calls in the order of their arrival. It is safe for concurrent use.
@@ -52,6 +54,12 @@ type Window struct {
 	congestion *sample
 	// Before congestedUntil, the queue that the last call saw can explain a stall.
 	congestedUntil time.Time
+	// fastEntered is the latest time at which a call entered that then saw no queue.
+	fastEntered time.Time
+	// After a late call, the limit grows no further than the ceiling for a while, however fast
+	// other ranges are.
+	ceiling      int
+	ceilingUntil time.Time
 	// excess is positive if the calls since the last stall check have taken more than half of the
 	// target on average.
 	excess     int
@@ -76,8 +84,20 @@ type Place struct {
 	bytes    int
 	deadline time.Time // zero if the call has none
 	entered  time.Time
-	ahead    int // the bytes that were in flight when it entered
+	waited   time.Duration // before it entered
+	ahead    int           // the bytes that were in flight when it entered
 }
+
+// timeout returns the time that a call had when it arrived.
+func (p *Place) timeout() time.Duration {
+	if p.deadline.IsZero() {
+		return usualTimeout
+	}
+	return p.waited + p.deadline.Sub(p.entered)
+}
+
+// late reports whether a call has used more than a third of its time.
+func (p *Place) late(delay time.Duration) bool { return p.waited+delay > p.timeout()/3 }
 
 type waiter struct {
 	place    Place
@@ -95,6 +115,7 @@ func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Plac
 		return p, nil
 	}
 	next := &waiter{place: p, admitted: make(chan struct{})}
+	arrived := time.Now()
 	element := w.waiting.PushBack(next)
 	if w.stallTimer == nil {
 		w.excess = 0
@@ -107,6 +128,7 @@ func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Plac
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !next.place.entered.IsZero() {
+		next.place.waited = next.place.entered.Sub(arrived)
 		return next.place, nil
 	}
 	w.waiting.Remove(element)
@@ -149,7 +171,7 @@ func (p *Place) Leave(e *rpcerr.Error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if measuresQueue(e) {
-		w.learn(p, now)
+		w.learn(p, now, e != nil && rpcerr.IsQueued(e))
 	}
 	w.inFlight -= p.bytes
 	w.admitWaiting()
@@ -162,9 +184,13 @@ func measuresQueue(e *rpcerr.Error) bool {
 }
 
 // learn moves the limit towards the size at which the average delay equals the target. Without a
-// queue, the limit doubles with each round trip.
-func (w *Window) learn(p *Place, now time.Time) {
+// queue, the limit doubles with each round trip. `queued` is set if the cluster has reported one.
+func (w *Window) learn(p *Place, now time.Time, queued bool) {
 	s := sample{p.ahead, now.Sub(p.entered), now}
+	if !queued && w.overtaken(p, s.delay) {
+		w.learnOvertaken(p, s)
+		return
+	}
 	others := max(p.ahead, w.inFlight-p.bytes) // Later calls may have shared a batch with this one.
 	before := w.congestion
 	if before != nil && p.entered.Before(before.ended) { // It has shared the queue of that call.
@@ -175,11 +201,15 @@ func (w *Window) learn(p *Place, now time.Time) {
 	if slow || others < minLimit || s.delay < w.base {
 		w.base = s.delay
 	}
-	target := w.target()
-	if !p.deadline.IsZero() { // The queues of other clients can look like a base delay.
-		target = min(target, max(queueDelay, p.deadline.Sub(p.entered)/2))
+	target := w.targetOf(p)
+	if s.delay <= target/2 && p.entered.After(w.fastEntered) {
+		w.fastEntered = p.entered
 	}
-	change := int(float64(p.bytes) * (1 - float64(s.delay)/float64(target)))
+	if s.delay > target/2 && p.late(s.delay) {
+		fitting := float64(p.ahead+p.bytes) * float64(target) / float64(s.delay)
+		w.setCeiling(2*int(fitting), s)
+	}
+	change := p.change(s.delay, target)
 	w.excess += p.bytes/2 - change
 
 	if s.delay > target {
@@ -195,9 +225,57 @@ func (w *Window) learn(p *Place, now time.Time) {
 	if slow {
 		w.limit = max(w.limit, before.ahead)
 	}
-	if w.waiting.Len() > 0 || w.limit < initialLimit {
-		w.limit = min(w.limit+change, maxLimit)
+	w.grow(change, now)
+}
+
+// overtaken reports whether a later call that saw no queue has ended before a slow one. The slow
+// call has then waited for a lock, a rate limit or its own range, so a lower limit would only delay
+// the others. That no longer matters if it is late, and has also waited long in the window: its
+// callers then ask for more than the range can serve in time.
+func (w *Window) overtaken(p *Place, delay time.Duration) bool {
+	if !w.fastEntered.After(p.entered) || delay <= w.targetOf(p) {
+		return false
 	}
+	return !p.late(delay) || p.waited <= p.timeout()/10
+}
+
+func (w *Window) learnOvertaken(p *Place, s sample) {
+	w.excess += p.bytes/2 - p.change(s.delay, w.targetOf(p))
+	if p.late(s.delay) {
+		w.setCeiling(initialLimit, s)
+	} else {
+		w.grow(p.change(p.waited+s.delay, p.timeout()/3), s.ended)
+	}
+}
+
+func (w *Window) setCeiling(bytes int, s sample) {
+	w.ceiling = min(bytes, maxLimit)
+	w.ceilingUntil = s.ended.Add(max(s.delay, stallInterval))
+}
+
+func (w *Window) grow(bytes int, now time.Time) {
+	if w.waiting.Len() == 0 && w.limit >= initialLimit {
+		return
+	}
+	ceiling := maxLimit
+	if now.Before(w.ceilingUntil) {
+		ceiling = w.ceiling
+	}
+	w.limit = max(w.limit, min(w.limit+bytes, ceiling))
+}
+
+// change returns the bytes by which the call's delay moves the limit.
+func (p *Place) change(delay, target time.Duration) int {
+	return int(float64(p.bytes) * (1 - float64(delay)/float64(target)))
+}
+
+// targetOf lowers the target for a call with little time, because the queues of other clients can
+// look like a base delay.
+func (w *Window) targetOf(p *Place) time.Duration {
+	if p.deadline.IsZero() {
+		return w.target()
+	}
+	return min(w.target(), max(queueDelay, p.deadline.Sub(p.entered)/2))
 }
 
 func (w *Window) target() time.Duration { return min(2*w.base+queueDelay, maxTarget) }
@@ -217,7 +295,7 @@ func (w *Window) checkStall() {
 	case w.congestion != nil && time.Now().Before(w.congestedUntil):
 		w.admitNext()
 	default:
-		w.limit = min(2*w.limit, maxLimit)
+		w.grow(w.limit, time.Now())
 		w.admitWaiting()
 	}
 	w.excess = 0
