@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"net"
+	"net/http"
 	"time"
 
 	"google.golang.org/grpc"
@@ -31,7 +32,7 @@ import (
 // behind them.
 type servers struct {
 	client  *grpc.Server
-	web     *httpapi.Server
+	web     *httpapi.Discoverable
 	peer    *grpc.Server
 	gateway *grpcapi.Server
 	etcd    *etcd.Server
@@ -69,6 +70,7 @@ func newServers(m *member) *servers {
 			Kind: methods.StreamKind,
 		}
 	}
+	cluster := n.self.Identity().Bootstrap.Cluster
 	s.gateway = grpcapi.New(grpcapi.Options{
 		Authorizer:      m.authorizer,
 		Now:             m.clock.wall,
@@ -85,7 +87,7 @@ func newServers(m *member) *servers {
 		Schedules:       events.Schedules{Gateway: m.events},
 		Backups:         m.backups,
 		Catalogue:       m.router,
-		Cluster:         n.self.Identity().Bootstrap.Cluster,
+		Cluster:         cluster,
 		Node:            status{m},
 		Bootstrapper:    n.bootstrapper,
 		Upgrades:        m.upgrades,
@@ -96,7 +98,8 @@ func newServers(m *member) *servers {
 		},
 	})
 	s.gateway.Register(admitting(grpcapi.Methods, s.gateway.Status))
-	s.web = n.newHTTPAPI(httpapi.Options{
+	s.web = &httpapi.Discoverable{ClusterID: cluster.String(), Members: m.directory.Members}
+	s.web.Server = n.newHTTPAPI(httpapi.Options{
 		Node: n.self.Identity().Node, MemoryLimiter: limiter, Status: s.gateway.Status,
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 		Admitted: m.authorizer.Admitted,
@@ -135,7 +138,7 @@ func newServers(m *member) *servers {
 		},
 	})
 	s.cronos.Register(admitting(cronos.Methods, s.cronos.Status))
-	healthpb.RegisterHealthServer(s.client, s.health)
+	healthpb.RegisterHealthServer(s.client, grpcapi.Identity{HealthServer: s.health, Cluster: cluster})
 	reflection.Register(s.client)
 	n.bootstrapper.Register(s.peer)
 	m.transport.Register(s.peer)
@@ -243,7 +246,7 @@ func (n *Node) serveClients(s *grpc.Server, json *httpapi.EtcdGateway) {
 }
 
 // serveHTTPAPI mounts s on the HTTP port, if the HTTP API is enabled.
-func (n *Node) serveHTTPAPI(s *httpapi.Server) {
+func (n *Node) serveHTTPAPI(s http.Handler) {
 	if n.opts.HTTPAPI {
 		n.admin.SetAPI(s)
 	}
