@@ -99,7 +99,8 @@ const DefaultEndpoint = transport.DefaultEndpoint
 type Options struct {
 	// Endpoints lists the client addresses of one or more nodes, in any order. Each address has the
 	// form host:port, and the port defaults to 7400. A leading http:// and a trailing slash are
-	// ignored. If the list is empty, the client uses DefaultEndpoint.
+	// ignored. If the list is empty, the client uses DefaultEndpoint. Calls fail if the endpoints
+	// belong to different clusters.
 	//
 	// The client connects directly, and ignores environment variables such as HTTPS_PROXY. To use a
 	// proxy, set grpc.WithContextDialer in DialOptions.

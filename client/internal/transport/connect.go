@@ -37,6 +37,15 @@ func (c *Call) Connect(ctx context.Context) (*Server, *rpcerr.Error) { return c.
 // connection fails or is slow, reach also dials the other servers, with a short delay between
 // dials. The server that connects soonest becomes the default server.
 func (c *Call) reach(ctx context.Context, first *Server) (*Server, *rpcerr.Error) {
+	s, e := c.connectAny(ctx, first)
+	// Within an attempt, the wait for the other endpoints would look like the silence of this one.
+	if m := c.Pool.Options.membership; e == nil && m.own.Load() == nil && len(c.Pool.endpoints) > 1 {
+		e = m.survey(ctx)
+	}
+	return s, e
+}
+
+func (c *Call) connectAny(ctx context.Context, first *Server) (*Server, *rpcerr.Error) {
 	if first.Conn.GetState() == connectivity.Ready {
 		first.noteReady()
 		c.unreachable.since = time.Time{}

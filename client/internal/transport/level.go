@@ -77,16 +77,11 @@ func (s *Server) awaitLevel(ctx context.Context, needed uint32) (uint32, *rpcerr
 	shared := s.levelRequests.DoChan(fmt.Sprint(needed), func() (any, error) {
 		return s.requestLevel(context.WithoutCancel(ctx), needed)
 	})
-	select {
-	case <-ctx.Done():
-		return 0, rpcerr.FromContext(ctx.Err())
-	case result := <-shared:
-		if result.Err != nil {
-			own := *rpcerr.FromStatus(result.Err) // Each call changes its error.
-			return 0, &own
-		}
-		return result.Val.(uint32), nil
+	level, e := awaitShared(ctx, shared)
+	if e != nil {
+		return 0, e
 	}
+	return level.(uint32), nil
 }
 
 func (s *Server) requestLevel(ctx context.Context, needed uint32) (uint32, error) {

@@ -43,8 +43,9 @@ type Options struct {
 	Certs, Token, User, Password string
 	Insecure                     bool
 
-	auth  *authenticator
-	level *atomic.Uint32 // see Server.level
+	auth       *authenticator
+	level      *atomic.Uint32 // see Server.level
+	membership *membership
 }
 
 // Pool holds the connections to one cluster, and chooses among them.
@@ -62,12 +63,13 @@ type Pool struct {
 	hedging       atomic.Bool  // set while a hedged read is in flight
 	hedgeCredit   atomic.Int64 // see hedgeCost
 	reads, writes *window.Window
+	endpoints     []*Server // the servers in Options.Endpoints; constant after Open
 
-	mu        sync.Mutex
-	endpoints []*Server          // the servers in Options.Endpoints
-	nodes     []*Server          // all nodes of the cluster, once the client has the routing table
-	servers   map[string]*Server // all servers by address, including leaders that were named in errors
-	closed    bool
+	mu      sync.Mutex
+	nodes   []*Server          // all nodes of the cluster, once the client has the routing table
+	servers map[string]*Server // all servers by address, including leaders that were named in errors
+	lanes   []int              // the number of subscriptions in each lane
+	closed  bool
 }
 
 // Open checks the endpoints, but does not connect yet.
@@ -95,6 +97,7 @@ func Open(opts Options) (*Pool, error) {
 	opts.auth = &authenticator{token: opts.Token, user: opts.User, password: opts.Password}
 	opts.level = new(atomic.Uint32)
 	p := &Pool{Options: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*Server)}
+	p.Options.membership = &membership{pool: p}
 	p.reads, p.writes = window.New(), window.New()
 	p.hedgeCredit.Store(maxHedgeCredit)
 	p.ctx, p.end = context.WithCancel(context.Background())
@@ -116,7 +119,9 @@ func Open(opts Options) (*Pool, error) {
 			_ = p.Close()
 			return nil, err
 		}
-		p.endpoints = append(p.endpoints, s)
+		if !slices.Contains(p.endpoints, s) {
+			p.endpoints = append(p.endpoints, s)
+		}
 	}
 	p.used.Store(p.endpoints[0])
 	return p, nil

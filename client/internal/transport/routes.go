@@ -118,14 +118,20 @@ func (r *routes) leader(in place, key []byte) *Server {
 	return to.leader
 }
 
-// ready reports whether the client is connected to the server. If not, it starts connecting in the
-// background for later calls.
+// ready reports whether the client is connected to the server, and has admitted it. If not, it
+// starts that in the background for later calls.
 func (s *Server) ready() bool {
-	if s.live() == nil && s.Conn.GetState() != connectivity.Ready {
-		s.Conn.Connect()
-		return false
+	if s.live() != nil {
+		return true
 	}
-	return true
+	state := s.Conn.GetState()
+	if state == connectivity.Ready && s.membership.admitted(s) {
+		return true
+	}
+	if _, known := s.knownIdentity(); !known && (state == connectivity.Idle || state == connectivity.Ready) {
+		s.identityRequests.DoChan("", s.requestIdentity) // That also connects.
+	}
+	return false
 }
 
 // hasLeader reports whether the range has a known leader that the client is not avoiding.
@@ -156,6 +162,9 @@ func (p *Pool) follow(ctx context.Context) {
 		}
 		c, began := Call{Pool: p, unreachable: unreachable{notified: true}}, time.Now()
 		s, e := c.reach(ctx, p.current())
+		if m := p.Options.membership; e == nil && m.own.Load() == nil {
+			e = m.survey(ctx) // The other nodes must show the same cluster, also if the endpoint has gone.
+		}
 		if e == nil {
 			stream, restart := context.WithCancel(ctx)
 			request := p.routes.request(restart)

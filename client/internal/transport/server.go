@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 
@@ -48,6 +49,10 @@ type Server struct {
 	level         *atomic.Uint32 // the cluster's feature level as far as it is known; all servers share it
 	levelRequests singleflight.Group
 
+	membership       *membership // all servers share it
+	shown            atomic.Pointer[shownIdentity]
+	identityRequests singleflight.Group
+
 	opening sync.Mutex // held while mux is replaced
 	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.
 	mux atomic.Pointer[mux.Mux]
@@ -55,6 +60,7 @@ type Server struct {
 
 func newServer(address string, requests *requestIDs, opts Options) (*Server, error) {
 	s := &Server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth, level: opts.level}
+	s.membership = opts.membership
 	s.reconnector.init(address)
 	dial := s.dial
 	if len(opts.DialOptions) > 0 {
@@ -77,6 +83,12 @@ func newServer(address string, requests *requestIDs, opts Options) (*Server, err
 				ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
 				o ...grpc.CallOption,
 			) error {
+				if probe, ok := r.(*healthpb.HealthCheckRequest); ok && probe.GetService() == identityService {
+					return call(ctx, method, r, reply, conn, o...)
+				}
+				if e := s.membership.admit(ctx, s); e != nil {
+					return e
+				}
 				if e := s.checkLevel(ctx, minLevelOf(method), r); e != nil {
 					return e
 				}
@@ -92,6 +104,9 @@ func newServer(address string, requests *requestIDs, opts Options) (*Server, err
 				ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
 				o ...grpc.CallOption,
 			) (grpc.ClientStream, error) {
+				if e := s.membership.admit(ctx, s); e != nil {
+					return nil, e
+				}
 				if e := s.checkLevel(ctx, minLevelOf(method), nil); e != nil {
 					return nil, e
 				}

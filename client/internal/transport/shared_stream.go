@@ -105,7 +105,10 @@ func (s *Server) openStream(ctx context.Context) (*mux.Mux, *rpcerr.Error) {
 	if m := s.live(); m != nil {
 		return m, nil
 	}
-	// The stream outlives the call, so its own login would not end with ctx.
+	// The stream outlives the call, so its own checks and its login would not end with ctx.
+	if e := s.membership.admit(ctx, s); e != nil {
+		return nil, e
+	}
 	if _, err := s.auth.attachToken(ctx, almanacv1.KV_Stream_FullMethodName, s.Conn); err != nil {
 		return nil, rpcerr.MarkNotSent(rpcerr.FromStatus(err))
 	}
