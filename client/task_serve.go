@@ -28,7 +28,8 @@ type Middleware func(ctx context.Context, e *Event, next func(context.Context) e
 
 // Serve runs the jobs of tasks until ctx ends, and then stops as [Events.Work] does. It first
 // creates their queues, and applies the stated settings and cron rules. It never undoes a pause.
-// If the cluster is down, Serve warns and waits for it.
+// If the cluster is down, Serve warns and waits for it. If it has no room for a new queue, Serve
+// warns, and serves the others meanwhile. Serve fails if the nodes cannot hold a stream for each.
 //
 // It serves workflows too. When ctx ends, those finish their running steps, and continue on another
 // worker.
@@ -54,17 +55,14 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 	defer cancel() // ends the retries of cron rules
 	byName := map[string]*servedQueue{}
 	w := newWorker(&work, func(e *Event) jobPlan { return byName[e.Topic].plan(ctx, e, o.Middleware) })
-	var groups []SubscribeOptions
+	var groups []workerGroup
 	for i, q := range queues {
-		if err := c.awaitCluster(ctx, func() error { return q.setUp(ctx) }); err != nil {
-			return unlessStopped(ctx, fmt.Errorf("cannot set up queue %q: %w", q.name, err))
-		}
 		byName[q.name] = q
 		group := SubscribeOptions{Topic: q.name, Group: QueueGroup, Member: o.Member}
 		if i < len(queues)-1 {
 			group.Prefetch = priorityPrefetch(w.concurrency)
 		}
-		groups = append(groups, group)
+		groups = append(groups, workerGroup{group, q.setUp})
 	}
 	return w.serve(ctx, c, groups...)
 }

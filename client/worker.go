@@ -83,7 +83,7 @@ func (e *Events) work(ctx context.Context, o WorkOptions, handler func(*job) ([]
 	}
 	plan := jobPlan{run: handler, timeout: o.Timeout, maxAttempts: o.Policy.GetMaxAttempts()}
 	w := newWorker(&o, func(*Event) jobPlan { return plan })
-	return w.serve(ctx, e.c, o.SubscribeOptions)
+	return w.serve(ctx, e.c, workerGroup{SubscribeOptions: o.SubscribeOptions})
 }
 
 func (o *WorkOptions) check() error {

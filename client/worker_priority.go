@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"sync"
 	"time"
 )
 
@@ -34,13 +33,15 @@ type eventSource struct {
 	subs    []*Subscription
 	arrived chan struct{} // shared by all subscriptions
 
-	mu       sync.Mutex  // held by the slot that takes the next event
+	// turn is the lock of the slot that takes the next event. A mutex would stop simulated time.
+	turn     chan struct{}
 	refillBy []time.Time // by subscription
 	asking   bool        // a timer will call withdrawDemand
 }
 
 func newEventSource(subs []*Subscription) *eventSource {
 	p := &eventSource{subs: subs, arrived: make(chan struct{}, 1), refillBy: make([]time.Time, len(subs))}
+	p.turn = make(chan struct{}, 1)
 	if len(subs) > 1 {
 		for _, s := range subs {
 			s.prefetch.joinPool(p.arrived)
@@ -54,8 +55,8 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 		e, err := p.subs[0].Next(ctx)
 		return p.subs[0], e, err
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
+	p.turn <- struct{}{}
+	defer func() { <-p.turn }()
 	if !p.asking {
 		p.asking = true
 		time.AfterFunc(refillDelay, p.withdrawDemand)
@@ -64,7 +65,7 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 		var refilled <-chan time.Time
 		for i, s := range p.subs {
 			if s.prefetch.ask() {
-				p.refillBy[i] = time.Now().Add(refillDelay)
+				p.awaitRefill(i)
 			}
 			if e, err := s.prefetch.tryNext(new(int), 0); e != nil || err != nil {
 				return s, e, err
@@ -83,10 +84,22 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	return nil, nil, ctx.Err()
 }
 
-// withdrawDemand takes effect once no slot waits for an event, because such a slot holds p.mu.
+// awaitRefill gives a rested queue time to deliver. It also asks the queues up to twice its rank,
+// so that a slot passes thousands of empty ones after a few such delays.
+func (p *eventSource) awaitRefill(rank int) {
+	by := time.Now().Add(refillDelay)
+	p.refillBy[rank] = by
+	for i := rank + 1; i < min(2*rank, len(p.subs)); i++ {
+		if p.subs[i].prefetch.ask() {
+			p.refillBy[i] = by
+		}
+	}
+}
+
+// withdrawDemand takes effect once no slot waits for an event, because such a slot has the turn.
 func (p *eventSource) withdrawDemand() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+	p.turn <- struct{}{}
+	defer func() { <-p.turn }()
 	p.asking = false
 	for _, s := range p.subs {
 		s.prefetch.stopAsking()

@@ -3,8 +3,6 @@ package client
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -64,7 +62,7 @@ func newWorker(o *WorkOptions, plan func(*Event) jobPlan) *worker {
 }
 
 // serve joins groups, runs their events until the worker stops, and leaves them.
-func (w *worker) serve(ctx context.Context, c *Client, groups ...SubscribeOptions) error {
+func (w *worker) serve(ctx context.Context, c *Client, groups ...workerGroup) error {
 	subs, err := w.join(ctx, c, groups)
 	if err == nil {
 		err = w.runSlots(ctx, subs)
@@ -89,39 +87,6 @@ func unlessStopped(ctx context.Context, err error) error {
 		return nil
 	}
 	return err
-}
-
-// awaitCluster repeats a part of a worker's start for as long as the cluster is down.
-func (c *Client) awaitCluster(ctx context.Context, start func() error) error {
-	for n := 0; ; n++ {
-		err := start()
-		e, ok := errors.AsType[*Error](err)
-		down := ok && (retry.Transient(e) || e.Reason == ReasonUnknownOutcome)
-		if !down || c.pool.Pause(ctx, n, nil) != nil {
-			return err
-		}
-		c.warnOncePer("outage at a worker's start", fmt.Sprintf("the worker waits for the cluster: %v; %s",
-			err, cmp.Or(e.Remedy, RemedyUnreachable)))
-	}
-}
-
-// join returns the subscriptions that it has opened, also after an error.
-func (w *worker) join(ctx context.Context, c *Client, groups []SubscribeOptions) (subs []*Subscription, _ error) {
-	for _, o := range groups {
-		if o.Prefetch <= 0 {
-			o.Prefetch = w.concurrency
-		}
-		var s *Subscription
-		err := c.awaitCluster(ctx, func() (err error) {
-			s, err = c.Events.Subscribe(ctx, o)
-			return err
-		})
-		if err != nil {
-			return subs, err
-		}
-		subs = append(subs, s)
-	}
-	return subs, nil
 }
 
 // runSlots runs events until ctx ends, a subscription fails or the worker is stuck. It then waits

@@ -154,7 +154,7 @@ func TestWorkerLimitsLateAnswersByNumberAndBytes(t *testing.T) {
 				return make([]byte, size), j.progress.Set(nil, stall)
 			}
 			w := newWorker(&o, func(*Event) jobPlan { return jobPlan{run: run} })
-			err := w.serve(ctx, c, o.SubscribeOptions)
+			err := w.serve(ctx, c, workerGroup{SubscribeOptions: o.SubscribeOptions})
 			if late := started.Load() - slots; err != nil || late != wantLate {
 				t.Errorf("%d results of %d bytes left their slots, want %d; error: %v", late, size, wantLate, err)
 			}

@@ -20,14 +20,15 @@ const minDataBytes = 4 << 10
 
 // heartbeat is the state of one stream's pings.
 type heartbeat struct {
-	via       *transport.Server // the stream's connection, which may be its own
-	received  transport.ByteMeter
-	opened    bool      // the node has confirmed the stream
-	responded bool      // it has done that, or has sent a pong, since the last ping
-	token     uint64    // of the latest pong
-	sentAt    time.Time // when the node sent that pong or its first response, by this machine's clock
-	pingDue   bool
-	extended  bool // the application has extended a deadline since the last ping
+	via           *transport.Server // the stream's connection
+	ownConnection bool              // no other stream uses that
+	received      transport.ByteMeter
+	opened        bool      // the node has confirmed the stream
+	responded     bool      // it has done that, or has sent a pong, since the last ping
+	token         uint64    // of the latest pong
+	sentAt        time.Time // when the node sent that pong or its first response, by this machine's clock
+	pingDue       bool
+	extended      bool // the application has extended a deadline since the last ping
 	// proxiedBytes is the size of the messages that the stream has sent through a proxy.
 	proxiedBytes int
 }
@@ -105,7 +106,7 @@ func (s *Session) showsLife(bytes uint64) bool {
 	case s.heartbeat.via.Proxied.Load():
 		// A proxy sends control frames itself, and the main connection also carries other nodes'
 		// data.
-		return s.heartbeat.via != s.node && bytes >= minDataBytes
+		return s.heartbeat.ownConnection && bytes >= minDataBytes
 	case s.heartbeat.opened: // The node ends the stream if it reaches no leader.
 		return bytes > 0
 	}

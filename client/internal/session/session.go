@@ -48,8 +48,9 @@ type Session struct {
 	pool    *transport.Pool
 	open    *almanacv1.SubscribeOpen // the fields that all streams share
 	handler Handler
-	wake    chan struct{} // signalled when the sender has work
-	opened  chan struct{} // closed once the member has joined the group
+	wake    chan struct{}  // signalled when the sender has work
+	opened  chan struct{}  // closed once the member has joined the group
+	lane    transport.Lane // used only by Run
 
 	mu        *sync.Mutex
 	groupID   uint64 // 0 until the member has joined
@@ -78,6 +79,8 @@ func (s *Session) Run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go s.supervise(ctx)
+	s.lane = s.pool.JoinLane()
+	defer s.pool.LeaveLane(s.lane)
 	a := transport.Call{Pool: s.pool}
 	for n := 0; ; n++ {
 		node, e := a.Connect(ctx)
@@ -105,6 +108,7 @@ func (s *Session) Run(ctx context.Context) {
 		if time.Since(began) > transport.StableStreamAge {
 			n = 0
 		}
+		full := e.Reason == rpcerr.ReasonBusy
 		if s.joinedBefore() {
 			e = a.HandleStreamFailure(ctx, node, e, n)
 		} else {
@@ -113,6 +117,9 @@ func (s *Session) Run(ctx context.Context) {
 		if e != nil {
 			s.fail(e)
 			return
+		}
+		if full { // Another node may have room for the stream.
+			a.Skip(node)
 		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
@@ -39,6 +40,10 @@ func (s *Session) runWatched(ctx context.Context, node *transport.Server) *rpcer
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.handler.Disconnected()
+	inOtherLane := via != node && !s.heartbeat.ownConnection
+	if inOtherLane && (silent || (e != nil && retry.ShouldFailOver(e))) {
+		s.pool.Reconnect(via) // A load balancer may then choose another node.
+	}
 	if s.heartbeat.opened {
 		s.silentOpenings = 0
 	} else if silent {
@@ -134,10 +139,11 @@ func (s *Session) restart(
 	}
 	// After a silent opening, the connections may be at fault, as when a NAT has lost its state.
 	// New ones may fail too, so the streams alternate between both kinds.
-	needsNewConnection := s.silentOpenings > 0 && s.heartbeat.via == s.node
-	s.heartbeat = heartbeat{via: node}
+	needsNewConnection := s.silentOpenings > 0 && !s.heartbeat.ownConnection
 	if node.Proxied.Load() || needsNewConnection {
-		s.heartbeat.via = s.pool.OwnConnection(ctx, node)
+		s.heartbeat = heartbeat{via: s.pool.OwnConnection(ctx, node), ownConnection: true}
+	} else {
+		s.heartbeat = heartbeat{via: s.pool.InLane(s.lane, node)}
 	}
 	s.node = node
 	open := proto.CloneOf(s.open)

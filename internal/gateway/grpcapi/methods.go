@@ -52,7 +52,7 @@ var Methods = auth.Methods{
 	// The handler authorizes each group, so that a missing permission does not stop the others.
 	almanacv1.Events_ReceiveAny_FullMethodName: auth.Metered(auth.Always()),
 	almanacv1.Events_Subscribe_FullMethodName: {
-		Rule: auth.Needs(subscribeGrants), Metering: auth.SelfPaced,
+		Rule: auth.Needs(subscribeGrants), Metering: auth.SelfPaced, Stream: admission.SubscriptionStream,
 	},
 
 	almanacv1.Groups_Create_FullMethodName:   auth.Recorded(groupRule, "topic", "group", "push.url"),

@@ -28,6 +28,9 @@ const (
 	// RenewalStream is the kind of streams without which leases expire. Each connection gets one
 	// even if the budget is exhausted.
 	RenewalStream
+	// SubscriptionStream is the kind of streams of which one worker can need thousands. Together
+	// they may use only seven eighths of the budget, so that other clients can still make calls.
+	SubscriptionStream
 	// PacedStream is the kind of streams whose clients read at the pace of their own work, and do
 	// not resume after a disconnect. Flow control hides slow reading from the node for minutes, so
 	// Waits disconnects such a client only while memory is scarce.
@@ -111,6 +114,10 @@ func (in *MemoryLimiter) enterStream(ctx context.Context, kind StreamKind) (leav
 			"the connection has %d open streams of this kind, which is this node's limit per connection "+
 				"(derived from --memory)", perConn).
 			WithRemedy("close streams, use more connections, or give the node more memory")
+	case kind == SubscriptionStream && open.byKind[kind] >= capacity-capacity/8:
+		return nil, fault.New(fault.Busy,
+			"this node's memory budget for streams is exhausted by its limit of %d subscriptions", open.byKind[kind]).
+			WithRemedy("use fewer subscriptions, or give the node more memory with --memory")
 	case kind == RenewalStream && n == 0:
 		in.Streams.Hold(streamBytes)
 	case kind == WatchStream && open.byKind[kind] >= capacity-capacity/4, !in.Streams.Take(streamBytes):
