@@ -3744,7 +3744,7 @@ func (x *ReceiveResponse) GetEvents() []*Delivery {
 // ReceiveAnyRequest asks for the next due events of several consumer groups.
 type ReceiveAnyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 1,000 different groups, the most urgent first.
+	// 1 to 10,000 different groups, the most urgent first.
 	Sources []*ReceiveSource `protobuf:"bytes,1,rep,name=sources,proto3" json:"sources,omitempty"`
 	// Maximum number of events to return from all groups together, up to 1,000; 0 means 1.
 	Max uint32 `protobuf:"varint,2,opt,name=max,proto3" json:"max,omitempty"`

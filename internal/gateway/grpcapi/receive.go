@@ -23,7 +23,7 @@ const (
 	// timeout. maxReceiveWait is the longest timeout that a client can set.
 	defaultReceiveWait = 20 * time.Second
 	maxReceiveWait     = time.Minute
-	maxReceiveSources  = 1000
+	maxReceiveSources  = 10_000
 )
 
 // polledGroup is one group of a poll, and its result.
@@ -131,7 +131,7 @@ func pollLimits(ctx context.Context, maxEvents uint32, waitMS *int64, member str
 func polledGroups(sources []*almanacv1.ReceiveSource) ([]*polledGroup, error) {
 	if len(sources) == 0 || len(sources) > maxReceiveSources {
 		return nil, fault.New(fault.Invalid, "a poll must have 1 to %d sources, but has %d",
-			maxReceiveSources, len(sources))
+			maxReceiveSources, len(sources)).WithRemedy("divide the queues among several workers")
 	}
 	groups := make([]*polledGroup, len(sources))
 	seen := make(map[membership]bool, len(sources))

@@ -18,6 +18,8 @@ const (
 	maxLinger = 10 * time.Millisecond
 	// minPollWait gives idle ranges time to deliver the events that were just published.
 	minPollWait = 50 * time.Millisecond
+	// minEmptyTurns is how many groups a poll asks in vain before it asks several at once.
+	minEmptyTurns = 8
 )
 
 // Poll is one client's request for events.
@@ -71,6 +73,7 @@ type poll struct {
 	began       clock.Mono
 	lingerUntil clock.Mono // 0 until the poll has seen a delivery
 	hasEvents   bool
+	emptyTurns  int // the number of sources whose leaders the poll has asked in vain
 	sources     []pollSource
 	wake        chan struct{} // signals a change of a subscription; capacity 1
 }
@@ -105,6 +108,7 @@ func (p *poll) visitSources(now clock.Mono) pollPause {
 	for i := range p.sources {
 		source := &p.sources[i]
 		if pause, passed := source.visit(p, now); !passed {
+			p.askAhead(p.sources[i+1:], now)
 			return pause
 		}
 		waiting = waiting || source.state != sourceDone
@@ -113,6 +117,17 @@ func (p *poll) visitSources(now clock.Mono) pollPause {
 		return pollPause{}
 	}
 	return pollPause{until: p.began.Add(max(p.left.Wait, minPollWait))}
+}
+
+// askAhead asks as many later sources as have turned out to be empty. The first poll of thousands
+// of groups would otherwise need a round trip for each. It still takes their events in order.
+func (p *poll) askAhead(later []pollSource, now clock.Mono) {
+	if p.emptyTurns < minEmptyTurns || p.lingerUntil != 0 {
+		return
+	}
+	for i := range min(p.emptyTurns, len(later)) {
+		later[i].askEarly(p, now)
+	}
 }
 
 // patience returns the time until which the poll waits for deliveries that a leader has announced.

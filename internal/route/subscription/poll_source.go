@@ -40,6 +40,7 @@ type pollSource struct {
 	sub        *Subscription
 	state      sourceState
 	askedAt    clock.Mono
+	hadTurn    bool // the poll has asked a leader
 	place      *list.Element // in sub.polls.waiting, while the state is sourceAsked or sourceEmpty
 	demand     int           // the poll's part of sub.credit
 	deliveries []wire.Delivery
@@ -74,7 +75,7 @@ func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
 		x.leave(err)
 		return pollPause{}, true
 	}
-	s.divideCredits()
+	x.ask()
 	switch {
 	case len(s.buffer.queue) > 0:
 		p.noteDelivery(now)
@@ -91,10 +92,30 @@ func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
 		x.leave(s.err)
 	case x.awaitsLeaders(p, now):
 		return pollPause{p.patience(x.askedAt), s.polls.nextTurnEnd()}, false
-	default:
+	case x.state == sourceAsked:
 		x.state = sourceEmpty
+		if x.hadTurn {
+			p.emptyTurns++
+		}
 	}
 	return pollPause{}, true
+}
+
+// ask passes the demand on to the ranges. The caller must hold sub.mu.
+func (x *pollSource) ask() {
+	x.sub.divideCredits()
+	x.hadTurn = x.hadTurn || x.sub.expectsDeliveries()
+}
+
+// askEarly asks a source that the poll has not reached yet.
+func (x *pollSource) askEarly(p *poll, now clock.Mono) {
+	if x.state != sourceUnvisited {
+		return
+	}
+	x.sub.mu.Lock()
+	defer x.sub.mu.Unlock()
+	x.enter(p, now)
+	x.ask()
 }
 
 // awaitsLeaders reports whether the poll must not pass on yet, because the source's leaders may

@@ -46,7 +46,7 @@ func TestReceiveAnyReportsEachGroupsError(t *testing.T) {
 	if summary := summarizeResults(&got); summary != "0:0not_found 1:0not_found 2:0not_found" {
 		t.Errorf("after the deletion, the results are %s", summary)
 	}
-	for _, sources := range []string{"", missing + "," + missing, "{}" + strings.Repeat(",{}", 1000)} {
+	for _, sources := range []string{"", missing + "," + missing, "{}" + strings.Repeat(",{}", 10_000)} {
 		c.fails("invalid_argument", "Events/ReceiveAny", `{"sources":[`+sources+`]}`)
 	}
 }

@@ -1926,7 +1926,7 @@ export const ReceiveResponseSchema: GenMessage<ReceiveResponse> = /*@__PURE__*/
  */
 export type ReceiveAnyRequest = Message<"almanac.v1.ReceiveAnyRequest"> & {
   /**
-   * 1 to 1,000 different groups, the most urgent first.
+   * 1 to 10,000 different groups, the most urgent first.
    *
    * @generated from field: repeated almanac.v1.ReceiveSource sources = 1;
    */
