@@ -53,9 +53,6 @@ func (d *database) open(ctx context.Context, a *cli.App) (*outbox.Database, erro
 		return nil, cli.Usage(errors.New("no database is specified"),
 			"pass --database, or set DATABASE_URL, PGHOST, PGDATABASE or PGSERVICE")
 	}
-	if warning := outbox.AddressWarning(address); warning != "" {
-		a.Note(warning)
-	}
 	return outbox.Open(ctx, address)
 }
 

@@ -68,6 +68,7 @@ var postgresScheme = regexp.MustCompile(
 var sslModes = map[string]string{
 	"sslmode=no-verify": "require",
 	"ssl=no-verify":     "require",
+	"ssl=true":          "verify-full",
 	"ssl=1":             "verify-full",
 	"ssl=0":             "disable",
 	"ssl=false":         "disable",
@@ -99,24 +100,6 @@ func standardAddress(address string) string {
 	}
 	// The last value counts, so a translation never overrides an explicit sslmode.
 	return location + "?" + strings.Join(slices.Concat(translated, kept), "&")
-}
-
-var sslTrue = regexp.MustCompile(`[?&]ssl=true(&|$)`)
-
-// AddressWarning returns a warning if an address is less secure than it seems, and otherwise "".
-// With ssl=true, node-postgres and JDBC verify the server, but libpq does not. The relay follows
-// libpq, because deployments of 0.2.0 may not have their server's CA.
-func AddressWarning(address string) string {
-	config, err := poolConfig(address)
-	if err != nil || !sslTrue.MatchString(address) {
-		return ""
-	}
-	c := config.ConnConfig.TLSConfig
-	if c == nil || !c.InsecureSkipVerify || c.VerifyPeerCertificate != nil {
-		return ""
-	}
-	return "ssl=true does not verify PostgreSQL's certificate; replace it with sslmode=verify-full, " +
-		"or with sslmode=require to accept any certificate"
 }
 
 // addressStart matches the start of a URL or a connection string. The driver would send anything

@@ -104,20 +104,19 @@ func TestOpenNamesTheOffendingPart(t *testing.T) {
 	}
 }
 
-func TestCommandWarnsThatSSLTrueDoesNotVerify(t *testing.T) {
-	d := newDeployment(t)
-	ca := "&sslrootcert=" + d.useNewCA()
-	for parameters, want := range map[string]int{
-		"ssl=true":                     1,
-		"sslmode=verify-full&ssl=true": 1, // the last one counts
-		"ssl=true" + ca:                0,
-		"ssl=1" + ca:                   0,
-		"sslmode=require":              0,
+func TestSSLTrueVerifiesTheServer(t *testing.T) {
+	for parameters, verifies := range map[string]bool{
+		"ssl=true":                 true,
+		"ssl=1":                    true,
+		"ssl=true&sslmode=require": false,
 	} {
-		address := d.address("postgres://SERVER?" + parameters)
-		out, err := d.command("outbox", "status", "--database", address).CombinedOutput()
-		if err != nil || strings.Count(string(out), "does not verify") != want {
-			t.Errorf("%s: got %v and %s, want %d warnings", parameters, err, out, want)
+		config, err := poolConfig("postgres://db.test/shop?" + parameters)
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn := config.ConnConfig
+		if conn.TLSConfig == nil || conn.TLSConfig.InsecureSkipVerify == verifies || len(conn.Fallbacks) > 0 {
+			t.Errorf("%s: got the settings %+v, and %d fallbacks", parameters, conn.TLSConfig, len(conn.Fallbacks))
 		}
 	}
 }
