@@ -431,7 +431,7 @@ func traced(ctx context.Context, call *almanacv1.StreamCall) context.Context {
 func (s *kvServer) execute(
 	ctx context.Context, admitted *admission.Call, call *almanacv1.StreamCall,
 ) *almanacv1.StreamReply {
-	if err := admitted.Hold(callBytes + 2*weight(call)); err != nil {
+	if err := admitted.Hold(callBytes + 2*weight(call) + listBytes(call)); err != nil {
 		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Error{Error: s.message(err)}}
 	}
 	ctx = admission.With(traced(ctx, call), admitted)
@@ -531,10 +531,21 @@ func weight(call *almanacv1.StreamCall) int {
 		for _, e := range r.Publish.GetEvents() {
 			contents := len(e.GetPayload()) + len(e.GetMessageId()) + len(e.GetOrderingKey()) + headerBytes(e)
 			n += timeline.Weight(contents, len(e.GetHeaders()))
+			if guard := e.GetOnlyIf(); guard != nil {
+				n += proto.Size(guard) + admission.NestedBytes(guard)
+			}
 		}
 		return n
 	}
 	return callWeight + proto.Size(call)
+}
+
+// listBytes estimates the memory for the nested messages of a call that its weight leaves out.
+func listBytes(call *almanacv1.StreamCall) int {
+	if call.GetPublish() != nil {
+		return 0
+	}
+	return admission.NestedBytes(call)
 }
 
 // replyWeight estimates the size of a reply in bytes. The same estimate serves for memory

@@ -14,7 +14,8 @@ import (
 )
 
 // A nested message can take two bytes in a request and a hundred times as much once it is decoded,
-// so a call reserves that memory before it decodes a large request.
+// so a call reserves that memory before it decodes a request. Small requests count too, because a
+// client can send many at once.
 
 const (
 	minMessageBytes     = 2
@@ -24,13 +25,8 @@ const (
 	jsonElementBytes = 48
 	// numbersPerMessage is how many decoded numbers take as much memory as a message.
 	numbersPerMessage = decodedMessageBytes / 8
-	// uncountedRequestBytes is the size up to which counting would cost more than it protects.
-	uncountedRequestBytes = 64 << 10
 	// maxCountedDepth exceeds the nesting of any valid request.
 	maxCountedDepth = 64
-	// minStreamDecodeBytes lets even a small node decode any frame that Almanac's client fills with
-	// small calls.
-	minStreamDecodeBytes = 32 << 20
 )
 
 // Admit reserves the memory for decoding a gRPC request into m, and for the command that will be
@@ -38,9 +34,6 @@ const (
 func (c *Call) Admit(request []byte, m proto.Message) error {
 	if err := c.Hold(2 * len(request)); err != nil {
 		return err
-	}
-	if len(request) <= uncountedRequestBytes {
-		return nil
 	}
 	return c.Hold(decodedMessageBytes * countMessages(request, m.ProtoReflect().Descriptor(), 0).all)
 }
@@ -50,9 +43,6 @@ func (c *Call) Admit(request []byte, m proto.Message) error {
 func (c *Call) AdmitBody(body []byte, m proto.Message, trusted func() bool) error {
 	if err := c.Hold(len(body)); err != nil {
 		return err
-	}
-	if len(body) <= uncountedRequestBytes {
-		return nil
 	}
 	n := countMessages(body, m.ProtoReflect().Descriptor(), 0)
 	return c.holdNested(nestedCost{
@@ -65,9 +55,6 @@ func (c *Call) AdmitBody(body []byte, m proto.Message, trusted func() bool) erro
 func (c *Call) AdmitJSON(body []byte, trusted func() bool) error {
 	if err := c.Hold(base64.RawStdEncoding.DecodedLen(len(body))); err != nil {
 		return err
-	}
-	if len(body) <= uncountedRequestBytes {
-		return nil
 	}
 	objects := bytes.Count(body, []byte("{"))
 	elements := bytes.Count(body, []byte(","))
@@ -112,26 +99,6 @@ func (c *Call) holdNested(cost nestedCost, trusted func() bool) error {
 // leavesRoomForResponse reports whether the call can hold n more bytes, and an eighth of its limit.
 func (c *Call) leavesRoomForResponse(n int) bool {
 	return c.held.Load()+int64(n) <= maxCallBytes(c.in.Bytes)/8*7
-}
-
-// streamLimit limits the decoded size of a message on a stream. It reserves nothing, because a
-// rejection ends the whole stream, and a temporary shortage of memory must not do that.
-type streamLimit struct{ pool *Pool }
-
-// Admit returns a TooLarge error if an encoded request has too many nested messages.
-func (l streamLimit) Admit(request []byte, m proto.Message) error {
-	if l.pool == nil {
-		return nil
-	}
-	limit := int(max(maxCallBytes(l.pool), minStreamDecodeBytes) / decodedMessageBytes)
-	if len(request)/minMessageBytes <= limit {
-		return nil
-	}
-	if n := countMessages(request, m.ProtoReflect().Descriptor(), 0).all; n > limit {
-		return fault.New(fault.TooLarge, "a message on the stream has %d nested messages, but this node allows only %d",
-			n, limit).WithRemedy("send smaller batches, or give the node more memory with --memory")
-	}
-	return nil
 }
 
 // admitter decides whether a request may be decoded into the message m.
@@ -211,6 +178,29 @@ func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count
 			count.all++
 		}
 		b = b[n:]
+	}
+	return count
+}
+
+// NestedBytes estimates the memory for the nested messages and list elements of a decoded message.
+// A handler reserves it for a part of a stream's message that it keeps after its next receive.
+func NestedBytes(m proto.Message) int { return decodedMessageBytes * countDecoded(m.ProtoReflect()) }
+
+// countDecoded is like countMessages, for a decoded message.
+func countDecoded(m protoreflect.Message) (count int) {
+	for f, v := range m.Range {
+		switch {
+		case f.IsMap():
+			count += v.Map().Len()
+		case f.IsList():
+			list := v.List()
+			count += list.Len()
+			for i := 0; i < list.Len() && f.Message() != nil; i++ {
+				count += countDecoded(list.Get(i).Message())
+			}
+		case f.Message() != nil:
+			count += 1 + countDecoded(v.Message())
+		}
 	}
 	return count
 }

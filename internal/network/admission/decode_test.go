@@ -1,7 +1,6 @@
 package admission
 
 import (
-	"bytes"
 	"slices"
 	"testing"
 
@@ -14,13 +13,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// The input is repeated until it is large enough to be counted.
 func FuzzUnmarshal(f *testing.F) {
 	seed, _ := proto.Marshal(&almanacv1.PublishRequest{Events: []*almanacv1.NewEvent{{Headers: []*almanacv1.Header{{}}}}})
 	f.Add(seed)
 	f.Add([]byte{0x12, 0x05, 0x01})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		b = bytes.Repeat(b, uncountedRequestBytes/max(len(b), 1)+1)
 		request, limiter := &almanacv1.PublishRequest{}, &MemoryLimiter{Bytes: NewPool(1 << 30)}
 		in := &incoming{message: request, memory: limiter.Begin()}
 		if (codec{encoding.GetCodecV2("proto")}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(b)}, in) != nil {

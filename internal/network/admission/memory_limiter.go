@@ -34,6 +34,8 @@ type MemoryLimiter struct {
 
 	replaysOnce sync.Once
 	replays     *MemoryLimiter
+	decodedOnce sync.Once
+	decoded     *Pool // see decodedStreams
 }
 
 // Part returns a MemoryLimiter for the calls that are multiplexed on one stream. It limits their

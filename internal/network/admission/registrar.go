@@ -63,12 +63,14 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 }
 
 func (r *Registrar) limitDecoding(handle grpc.StreamHandler) grpc.StreamHandler {
-	if r.Waits == nil { // the server may lack the codec
+	if r.Waits == nil || r.MemoryLimiter.Bytes == nil { // Without Waits, the server may lack the codec.
 		return handle
 	}
-	limit := streamLimit{r.MemoryLimiter.Bytes}
+	pool := r.MemoryLimiter.decodedStreams()
 	return func(impl any, s grpc.ServerStream) error {
-		return handle(impl, &limitedStream{ServerStream: s, status: r.Status, received: incoming{memory: limit}})
+		limited := &limitedStream{ServerStream: s, status: r.Status, pool: pool}
+		defer limited.end()
+		return handle(impl, limited)
 	}
 }
 

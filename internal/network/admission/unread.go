@@ -294,23 +294,6 @@ type watchedStream struct {
 	sends  wait // a stream has at most one send in progress
 }
 
-// limitedStream is a gRPC stream that ends at a message that is too large to decode.
-type limitedStream struct {
-	grpc.ServerStream
-	status   func(context.Context, error) error
-	received incoming // a stream has at most one receive in progress
-}
-
-// RecvMsg implements grpc.ServerStream.
-func (s *limitedStream) RecvMsg(m any) error {
-	s.received.message, s.received.rejected = m.(proto.Message), nil
-	err := s.ServerStream.RecvMsg(&s.received)
-	if s.received.message = nil; err == nil && s.received.rejected != nil {
-		return s.status(s.Context(), s.received.rejected)
-	}
-	return err
-}
-
 // SendMsg implements grpc.ServerStream. It blocks until the client reads.
 func (s *watchedStream) SendMsg(m any) error {
 	if s.queues {
