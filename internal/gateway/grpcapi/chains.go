@@ -35,8 +35,12 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 	}
 	if r.RangeId == 0 {
 		req.Chains, req.Of = true, of
-		if bytes.Compare(r.Page, req.Of.Start) > 0 {
-			req.Of.Start = r.Page
+		page, err := s.authorizer.DecryptPage(r.Page)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		if bytes.Compare(page, req.Of.Start) > 0 {
+			req.Of.Start = page
 		}
 	}
 	reply, err := s.catalogue.CallPlacement(ctx, req)
@@ -47,7 +51,7 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 	if err != nil {
 		return nil, s.status(err)
 	}
-	resp := &almanacv1.ChainsResponse{Next: reply.Next}
+	resp := &almanacv1.ChainsResponse{Next: s.pageToken(ctx, reply.Next)}
 	for i := range reply.Chains {
 		c := &reply.Chains[i]
 		if keyspace == 0 && topic == 0 || c.Keyspace == keyspace && c.Topic == topic {

@@ -149,8 +149,12 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 		owned = keys.User(keyspace, r.Key)
 		records.Start, limit = catalogue.RangesAfter(owned).Start, 1
 	}
-	if len(r.Page) > 0 {
-		records.Start = slices.MaxFunc([][]byte{records.Start, catalogue.RangesAfter(r.Page).Start}, bytes.Compare)
+	page, err := s.authorizer.DecryptPage(r.Page)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	if len(page) > 0 {
+		records.Start = slices.MaxFunc([][]byte{records.Start, catalogue.RangesAfter(page).Start}, bytes.Compare)
 	}
 	v, err := source.view(ctx, records, limit)
 	if err != nil {
@@ -184,6 +188,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 			resp.Ranges = append(resp.Ranges, info)
 		}
 	}
+	resp.Next = s.pageToken(ctx, resp.Next)
 	return resp, nil
 }
 

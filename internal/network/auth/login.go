@@ -38,6 +38,14 @@ func passwordFingerprint(hash []byte) string {
 // serving users.
 const secretDelay = 5 * time.Minute
 
+// currentSecret returns the secret for new tokens. The rules must have a secret.
+func currentSecret(rules *rbac.Rules, nowMS int64) *rbac.Secret {
+	if len(rules.Secrets) > 1 && nowMS-rules.Secrets[0].MadeMS < secretDelay.Milliseconds() {
+		return &rules.Secrets[1]
+	}
+	return &rules.Secrets[0]
+}
+
 // Sign returns a login token for a user who has presented the correct password. `validity` is the
 // token's lifetime. The token also becomes invalid if the user's password changes.
 func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (string, error) {
@@ -48,10 +56,7 @@ func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (s
 		},
 		Made: b.Rules.Changes, Password: passwordFingerprint(b.Users[user].Password),
 	})
-	secret := &b.Rules.Secrets[0]
-	if len(b.Rules.Secrets) > 1 && nowMS-secret.MadeMS < secretDelay.Milliseconds() {
-		secret = &b.Rules.Secrets[1]
-	}
+	secret := currentSecret(&b.Rules, nowMS)
 	t.Header["kid"] = strconv.FormatInt(secret.MadeMS, 10)
 	return t.SignedString(secret.Key[:])
 }
