@@ -180,6 +180,7 @@ type backupRun struct {
 	client     *client.Client // nil during a salvage
 	source     chunkSource
 	salvage    *archive.Salvage
+	protected  bool // the cluster has access control enabled
 	to         *archive.Saving
 	exclude    []string
 	noThrottle bool
@@ -216,6 +217,11 @@ func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse,
 
 // saveSnapshot takes a consistent snapshot of the cluster, and writes it to the backup location.
 func (s *backupRun) saveSnapshot(ctx context.Context) (err error) {
+	access, err := s.client.Access.WhoAmI(ctx)
+	if err != nil {
+		return err
+	}
+	s.protected = access.GetOn()
 	m, err := s.begin(ctx)
 	if err != nil {
 		return err
@@ -246,14 +252,15 @@ func rangesByNode(m *almanacv1.BackupsBeginResponse) map[uint64][]int {
 func (s *backupRun) saveRanges(ctx context.Context, m *almanacv1.BackupsBeginResponse) (err error) {
 	s.pause = int64(m.GetPauseMs())
 	s.manifest = archive.Manifest{
-		Cluster:   m.GetClusterId(),
-		Revision:  m.GetRevision(),
-		Made:      time.Now().UTC().Truncate(time.Second),
-		Users:     m.GetUsers(),
-		Roles:     m.GetRoles(),
-		Omitted:   s.omissions(m),
-		Salvage:   s.salvage,
-		Scheduled: s.interval > 0,
+		Cluster:       m.GetClusterId(),
+		Revision:      m.GetRevision(),
+		Made:          time.Now().UTC().Truncate(time.Second),
+		Users:         m.GetUsers(),
+		Roles:         m.GetRoles(),
+		AccessControl: new(s.protected),
+		Omitted:       s.omissions(m),
+		Salvage:       s.salvage,
+		Scheduled:     s.interval > 0,
 	}
 	for _, o := range m.GetOwners() {
 		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{

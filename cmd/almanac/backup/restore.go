@@ -146,6 +146,9 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 		if err := w.inspectCluster(ctx); err != nil {
 			return err
 		}
+		if err := w.checkProtection(ctx); err != nil {
+			return err
+		}
 		if err := w.check(ctx, r.dry); err != nil {
 			return from.ExplainPruned(ctx, r.backup.chosen, err)
 		}

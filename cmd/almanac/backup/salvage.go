@@ -163,6 +163,7 @@ func saveSalvaged(ctx context.Context, a *cli.App, to *archive.Archive, found *s
 		return err
 	}
 	s := &backupRun{app: a, source: found, to: into, meter: cli.NewMeter(a), salvage: &found.Report}
+	s.protected = found.AccessControl
 	defer s.abortIfUnfinished(ctx)
 	err = s.saveRanges(ctx, found.Snapshot())
 	if s.meter.Clear(); err != nil {

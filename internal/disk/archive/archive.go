@@ -58,6 +58,9 @@ type Manifest struct {
 	Ranges   []Range   `json:"ranges"`
 	Users    [][]byte  `json:"users,omitempty"` // Users and Roles are encoded as in the API
 	Roles    [][]byte  `json:"roles,omitempty"`
+	// AccessControl records whether the cluster had access control enabled. Releases up to 0.5.0
+	// omit and ignore it, so it needs no new format.
+	AccessControl *bool `json:"access_control,omitempty"`
 	// Omitted lists the keyspaces and topics that the backup excludes. Each entry has a name, and
 	// also an ID if the ID is known.
 	Omitted []Owner `json:"omitted,omitempty"`

@@ -37,6 +37,8 @@ type Source struct {
 type Salvage struct {
 	// Report describes what the data may lack.
 	Report archive.Salvage
+	// AccessControl is set if the cluster had access control enabled.
+	AccessControl bool
 
 	snapshot *almanacv1.BackupsBeginResponse
 	pieces   map[uint64]*piece // by the range ID in the snapshot
@@ -75,6 +77,7 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 	if err != nil {
 		return nil, err
 	}
+	s.AccessControl = access.Rules.On
 	// A restored cluster issues only revisions above that of the backup.
 	snapshot := &backups.Snapshot{At: system.state.Bound}
 	for _, r := range c.replicas {

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
@@ -320,6 +321,16 @@ func TestSalvageIgnoresTermsAfterASeal(t *testing.T) {
 			if _, got := salvaged(t, disks[first], disks[1-first]); got != "a=new" {
 				t.Errorf("after %s, with %s first, salvaged %q", name, disks[first].Name, got)
 			}
+		}
+	}
+}
+
+func TestSalvageRecordsAccessControl(t *testing.T) {
+	for _, on := range []bool{false, true} {
+		rules := catalogue.RulesTable.Encode(&rbac.Rules{On: on, Changes: 1})
+		d := newDisk(t, "a").withCatalogue(put(2, 1, catalogue.RulesKey(), string(rules)))
+		if s, _ := salvaged(t, d); s.AccessControl != on {
+			t.Errorf("access control is %t in the salvage, but was %t", s.AccessControl, on)
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/access"
 	"github.com/almanacdb/almanac/cmd/almanac/backup"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -183,17 +184,35 @@ func restore(t *testing.T, args ...string) *inspector {
 		_, err := a.c.KV.Get(ctx, []byte(revisionsKey))
 		return err
 	})
+	// These backups have users, so they require access control.
+	ctx := poll.Context(t, 50*time.Second)
+	token, err := a.c.Access.CreateToken(ctx,
+		&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "roots", User: "root"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	tokenFile := filepath.Join(t.TempDir(), "token")
+	if err := os.WriteFile(tokenFile, []byte(token.GetSecret()), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	asRoot := []string{"--endpoints", endpoints[0], "--token-file", tokenFile}
+	runCommand(t, append([]string{"access", "on"}, asRoot...))
+	runCommand(t, slices.Concat([]string{"restore", "--users", "--no-throttle"}, asRoot, args))
+	runCommand(t, append([]string{"access", "off"}, asRoot...))
+	return a
+}
+
+// runCommand runs `almanac restore` or `almanac access`.
+func runCommand(t *testing.T, args []string) {
+	t.Helper()
 	var errOut strings.Builder
 	app := &cli.App{In: strings.NewReader(""), Out: io.Discard, Err: &errOut, Dial: client.Open}
 	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true}
 	app.Flags(root)
-	root.AddCommand(backup.NewRestoreCommand(app))
-	args = append([]string{"restore", "--users", "--no-throttle", "--endpoints", endpoints[0]}, args...)
-	code := app.Run(poll.Context(t, 50*time.Second), root, args)
-	if code != 0 {
-		t.Fatalf("the restore exits with %d: %s", code, &errOut)
+	root.AddCommand(backup.NewRestoreCommand(app), access.NewCommand(app))
+	if code := app.Run(poll.Context(t, 50*time.Second), root, args); code != 0 {
+		t.Fatalf("%q exits with %d: %s", args, code, &errOut)
 	}
-	return a
 }
 
 // useRestored resumes the groups, finishes the workflows, and writes everywhere.
