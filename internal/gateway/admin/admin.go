@@ -9,6 +9,7 @@ package admin
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"net/http"
 	"net/http/pprof"
@@ -71,6 +72,7 @@ type Server struct {
 	opts       Options
 	member     atomic.Value                    // holds a Member once the node has joined a cluster
 	api        atomic.Pointer[http.Handler]    // nil until SetAPI
+	hold       atomic.Pointer[<-chan struct{}] // nil until HoldAPI
 	authorizer atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
 	withheld   atomic.Bool                     // set by RequireAuthorizer
 	tracing    atomic.Pointer[tracing]         // nil until SetTracer
@@ -111,7 +113,7 @@ func New(o Options) *Server {
 		state{s},
 	)
 	s.http = &http.Server{
-		Handler:           s.withTime(limitReserve(s.requireUserCertificate(s.withAPI(s.routes())))),
+		Handler:           s.withTime(limitReserve(s.requireUserCertificate(s.withAPI(s.checkHost(s.routes()))))),
 		ConnContext:       withPeer,
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       10 * time.Second,
@@ -129,6 +131,20 @@ func (s *Server) SetMember(m Member) { s.member.Store(m) }
 // SetAPI sets the handler for client requests under /v1/ and /almanac.v1.*, replacing any previous
 // handler.
 func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
+
+// HoldAPI makes client requests wait until the channel is closed, unless SetAPI has been called.
+func (s *Server) HoldAPI(until <-chan struct{}) { s.hold.Store(&until) }
+
+// awaitAPI returns the handler for client requests, or nil if there is none.
+func (s *Server) awaitAPI(ctx context.Context) *http.Handler {
+	if until := s.hold.Load(); until != nil && s.api.Load() == nil {
+		select {
+		case <-*until:
+		case <-ctx.Done():
+		}
+	}
+	return s.api.Load()
+}
 
 // SetAuthorizer sets the authorizer that controls access to metrics and profiles. By default,
 // metrics and profiles are open to all callers until an authorizer is set. See RequireAuthorizer
@@ -236,17 +252,18 @@ func (s *Server) metricsHandler(of prometheus.Gatherer) http.Handler {
 // handler `next`.
 func (s *Server) withAPI(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		api := s.api.Load()
-		switch {
-		case !isAPI(r):
+		if !isAPI(r) {
 			next.ServeHTTP(w, r)
-		case api == nil:
+			return
+		}
+		api := s.awaitAPI(r.Context())
+		if api == nil {
 			reject(w, r, http.StatusServiceUnavailable, fault.New(fault.Unavailable,
 				"this node does not serve the API over HTTP: it is still starting, or was started with "+
 					"--http-api=false").WithRemedy("use another node, or retry once this one is ready"))
-		default:
-			(*api).ServeHTTP(w, r)
+			return
 		}
+		(*api).ServeHTTP(w, r)
 	})
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/certs"
+	"github.com/almanacdb/almanac/internal/network/ports"
 )
 
 // withPeer attaches the connection's remote address to the request context, as gRPC does. The
@@ -42,4 +43,35 @@ func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+// localPort is implemented by the remote addresses of package ports.
+type localPort interface {
+	LocalPort() (host string, local bool)
+}
+
+// checkHost rejects foreign host names on a loopback port, as the API does for its own paths. With
+// access control, such a name may be that of a reverse proxy, and a web page has no credentials.
+func (s *Server) checkHost(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := s.foreignHostError(r); err != nil {
+			reject(w, r, http.StatusForbidden, err)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func (s *Server) foreignHostError(r *http.Request) *fault.Error {
+	awaitsAuthorizer := s.withheld.Load() && s.authorizer.Load() == nil
+	p, connected := peer.FromContext(r.Context())
+	if !connected || awaitsAuthorizer || s.AccessControlEnabled() {
+		return nil
+	}
+	if c, ok := p.Addr.(localPort); ok {
+		if host, local := c.LocalPort(); local {
+			return ports.CheckLocalHost(r.Host, host)
+		}
+	}
+	return nil
 }

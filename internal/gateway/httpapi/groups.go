@@ -18,6 +18,9 @@ func (x *exchange) receive(topic, group string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err
 	}
+	if err := x.checkPollOrigin(); err != nil {
+		return err
+	}
 	q := &almanacv1.ReceiveRequest{Topic: topic, Group: group}
 	err := x.parameters(map[string]func(string) error{
 		"max": func(v string) error {

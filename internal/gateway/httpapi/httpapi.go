@@ -10,7 +10,6 @@ package httpapi
 import (
 	"cmp"
 	"context"
-	"net"
 	"net/http"
 	"strconv"
 	"strings"
@@ -238,48 +237,6 @@ func (x *exchange) admitAndServe(serve func() error) error {
 func (x *exchange) releaseMemory() {
 	x.memory.Leave()
 	x.write.release()
-}
-
-// checkOriginAndHost rejects cross-site requests and DNS rebinding attacks. A web page could use
-// both techniques to make a browser on this machine call the API.
-func (x *exchange) checkOriginAndHost() error {
-	s, r := x.Server, x.r
-	// Reconstruct the request as the browser sent it, before any reverse proxy rewrote it. It is
-	// safe to trust X-Forwarded-Host here, because a web page cannot set that header in a
-	// cross-site request.
-	public := *r
-	if forwarded, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Host"), ","); forwarded != "" {
-		public.Host = strings.TrimSpace(forwarded)
-	}
-	if err := s.crossOrigin.Check(&public); err != nil {
-		return httpError{http.StatusForbidden,
-			fault.Wrap(fault.Invalid, err, "cross-site requests from web pages are not allowed").
-				WithRemedy(
-					"call the API from a program, not from a web page; if you use a reverse proxy, make it forward " +
-						"the Host header")}
-	}
-	host, _, err := net.SplitHostPort(r.Host)
-	if err != nil {
-		host = strings.Trim(r.Host, "[]")
-	}
-	switch {
-	case !s.opts.Local || host == "" || host == "localhost" || strings.EqualFold(host, s.opts.Host) ||
-		net.ParseIP(host) != nil:
-		return nil
-	case s.opts.Authenticates == nil || !s.opts.Authenticates():
-		return httpError{http.StatusForbidden,
-			fault.New(fault.Invalid, "the request is for the host %q, but this node accepts only local requests", host).
-				WithRemedy(
-					"use localhost or an IP address in the URL; to use a reverse proxy, first enable access control " +
-						"with `almanac access on`")}
-	case x.public || auth.Token(x.r.Context()) != "":
-		// The Host header names another host, probably because the request came through a reverse
-		// proxy. Accept the request, because it still has to authenticate. A web page that uses DNS
-		// rebinding has no valid token.
-		return nil
-	}
-	return fault.New(fault.Unauthenticated, "a request for the host %q requires a token", host).
-		WithRemedy("log in, or send the header Authorization: Bearer TOKEN")
 }
 
 // call invokes a unary method with a request that this package has built.

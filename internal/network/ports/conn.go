@@ -111,6 +111,13 @@ func (r *remote) Encrypted() bool {
 	return ok
 }
 
+// LocalPort reports whether the connection's port is bound to a loopback address, and returns the
+// host that the port advertises.
+func (r *remote) LocalPort() (host string, local bool) {
+	host, _, _ = net.SplitHostPort(r.conn.port.Address)
+	return host, r.conn.port.Local()
+}
+
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
