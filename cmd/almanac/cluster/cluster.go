@@ -47,12 +47,16 @@ func newStatusCommand(a *cli.App) *cobra.Command {
   - the number of live nodes
   - the ranges (shards) that have too few replicas or no leader
   - the state of the timestamp oracle, the service that issues timestamps for writes
-  - any problems that need attention`,
+  - any problems that need attention
+
+The command fails if the nodes in --endpoints belong to different clusters.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
+				mixed := make(chan error, 1)
+				go func() { mixed <- checkEndpoints(cmd.Context(), a) }()
 				s, err := c.Cluster.Status(cmd.Context())
-				if err != nil {
+				if err := cmp.Or(<-mixed, err); err != nil {
 					return err
 				}
 				if note := clockNote(s, time.Now()); note != "" {
