@@ -25,7 +25,7 @@ var helpTopics = []struct{ name, summary, text string }{
 const connectingHelp = `A command connects to the nodes in --endpoints, or else to those in ALMANAC_ENDPOINTS. The
 default is 127.0.0.1:7400.
 
-A command fails if it cannot connect to any node within 3 seconds. To change this timeout, pass
+A command fails if it cannot connect to any node within 4 seconds. To change this timeout, pass
 --request-timeout.`
 
 const exitCodesHelp = `Exit codes:

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/printable"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/server/config"
 	"github.com/almanacdb/almanac/internal/server/logging"
 	"github.com/almanacdb/almanac/internal/server/node"
@@ -35,9 +36,10 @@ func newStartCommand(a *cli.App) *cobra.Command {
 		Long: `Run a server node. The node stores its data in the directory given by --data-dir. SIGTERM or
 Ctrl-C shuts the node down gracefully. A second signal stops it immediately.
 
-Joining: without --join, a new node forms a single-node cluster. With --join, a new node
-contacts the listed nodes and joins their cluster. If those nodes have no cluster yet, the node
-waits until you run "almanac init". A node that already has data ignores --join and rejoins its
+Joining: without --join, a new node forms a single-node cluster, unless an existing cluster calls
+its address within a few seconds. It then joins that cluster. With --join, a new node contacts
+the listed nodes and joins their cluster. If those nodes have no cluster yet, the node waits
+until you run "almanac init". A node that already has data ignores --join and rejoins its
 previous cluster.
 
 Recovery: start the nodes that replace a lost cluster with --for-restore. The new cluster then
@@ -76,6 +78,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	o.Logger = slog.New(logHandler(lines, c))
 	o.LogDropped = lines.Dropped
 	o.OwnsProcess = true
+	o.ListensFirst = os.Getenv(localcluster.FoundAtOnce) != "1"
 	lines.OnDropped(func(lost uint64) {
 		o.Logger.Warn("log lines were dropped because stderr was not read fast enough", "lines", lost)
 	})

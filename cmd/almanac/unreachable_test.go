@@ -15,7 +15,7 @@ import (
 )
 
 // If nothing listens at the endpoint, a command soon prints which address it is trying, and fails
-// within 3 s with Almanac's own error message. --request-timeout overrides that limit.
+// within 4 s with Almanac's own error message. --request-timeout overrides that limit.
 func TestUnreachableEndpointFailsFast(t *testing.T) {
 	address := unusedAddress(t)
 	refused := "cannot connect to a node at " + address + ": connection refused"
@@ -47,7 +47,7 @@ func TestUnreachableEndpointFailsFast(t *testing.T) {
 				code := run(t.Context(), &cli.App{
 					In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open,
 				}, append(test.args, "--endpoints", " http://"+address+"/ , "+address))
-				if took := time.Since(began); took > 3*time.Second {
+				if took := time.Since(began); took > 4*time.Second {
 					t.Errorf("it took %s", took)
 				}
 				if want := strings.Join(test.stderr, "\n") + "\n"; code != test.code || errOut.String() != want ||

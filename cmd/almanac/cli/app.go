@@ -123,8 +123,8 @@ func (a *App) Open(ctx context.Context) (*client.Client, error) {
 }
 
 // connectTimeout is how long a command tries to reach a node, unless the user passes
-// --request-timeout.
-const connectTimeout = 2500 * time.Millisecond
+// --request-timeout. It outlasts the time for which a new node listens before it forms a cluster.
+const connectTimeout = 4 * time.Second
 
 // reportTrying prints the addresses that have not responded yet. It prints at most once.
 func (a *App) reportTrying(addresses []string) {

@@ -25,6 +25,10 @@ type Process struct {
 	err    error
 }
 
+// FoundAtOnce is the environment variable with which tests and benchmarks keep a new node from
+// listening for a cluster before it forms its own. Their nodes have fresh addresses.
+const FoundAtOnce = "ALMANAC_TEST_FOUND_AT_ONCE"
+
 // Start starts the process if it is down.
 func (p *Process) Start() error {
 	p.mu.Lock()
@@ -41,6 +45,7 @@ func (p *Process) Start() error {
 	}
 	program, args := p.Command()
 	cmd := exec.Command(program, args...)
+	cmd.Env = append(os.Environ(), FoundAtOnce+"=1")
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = Attributes()
 	if err := cmd.Start(); err != nil {

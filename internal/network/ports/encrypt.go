@@ -19,11 +19,13 @@ func (p *Port) encrypt(c *conn) error {
 		return nil
 	}
 	if first != tlsconn.HandshakeRecordType {
+		c.notePlaintext()
 		c.rejectPlaintext()
 		return errors.New("the connection is not encrypted, but this node requires TLS")
 	}
 	encrypted, err := p.tls.Accept(c.Conn, p.clientAuth, p.protocols...)
 	if err != nil {
+		c.noteMismatch()
 		c.linger()
 		return err
 	}

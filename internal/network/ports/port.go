@@ -50,6 +50,7 @@ type Port struct {
 	idle list.List // the *conn values that have sent nothing yet, the oldest first
 
 	rejections, idleClosures, cuts atomic.Int64 // totals since the node started
+	mismatch                       atomic.Value // a string; see Mismatch
 }
 
 // Close closes the listening socket. The operating system then rejects new connections, and a
@@ -325,6 +326,9 @@ func (u *portListener) awaitFirstBytes(c *conn) (other, ok bool) {
 	}
 	if _, err := io.ReadFull(c.Conn, c.prefetched); err != nil {
 		return false, false
+	}
+	if u.peers != nil && c.prefetched[0] == tlsconn.HandshakeRecordType {
+		c.noteMismatch()
 	}
 	return u.peers != nil && transport.Begins(c.prefetched), true
 }

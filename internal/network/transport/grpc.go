@@ -119,12 +119,14 @@ func readMetadata(md metadata.MD) (handshake, error) {
 
 // Register adds the gRPC service that receives messages from other nodes. The argument s must be
 // the gRPC server that listens on the peer port.
-func (t *Links) Register(s grpc.ServiceRegistrar) {
-	s.RegisterService(&grpc.ServiceDesc{
+func (t *Links) Register(s grpc.ServiceRegistrar) { s.RegisterService(grpcServiceOf(t.acceptGRPC), t) }
+
+func grpcServiceOf(accept grpc.StreamHandler) *grpc.ServiceDesc {
+	return &grpc.ServiceDesc{
 		ServiceName: grpcService,
 		HandlerType: (*any)(nil),
-		Streams:     []grpc.StreamDesc{{StreamName: grpcMethod, ClientStreams: true, Handler: t.acceptGRPC}},
-	}, t)
+		Streams:     []grpc.StreamDesc{{StreamName: grpcMethod, ClientStreams: true, Handler: accept}},
+	}
 }
 
 // acceptGRPC serves an incoming stream from a peer that connects over gRPC. A gRPC server can end a

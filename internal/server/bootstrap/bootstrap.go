@@ -35,8 +35,9 @@ type Bootstrapper struct {
 	started           time.Time
 	warned            sync.Map // see warnOnce
 	member            atomic.Pointer[Member]
-	deciding          sync.Mutex // serializes the operations that can give this node an identity
-	callers           callers    // the nodes that have asked this one during AwaitRelease
+	deciding          sync.Mutex  // serializes the operations that can give this node an identity
+	callers           callers     // the nodes that have called this one before it became a running member
+	calledByMember    atomic.Bool // a node has dialed this one with the handshake of a cluster
 }
 
 // Member holds what a node needs in order to admit other nodes, once it has joined a cluster

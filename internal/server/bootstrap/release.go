@@ -57,6 +57,12 @@ func (f *Bootstrapper) RegisterUnconverted(s grpc.ServiceRegistrar, id *Identity
 	self.Instance = id.Instance
 	self.Incarnation = base.Incarnation{}
 	reply := &describeReply{Node: self, Cluster: id.Bootstrap.Cluster, System: id.System, Level: command.Level}
+	f.registerDescription(s, reply, reason)
+}
+
+// registerDescription adds a bootstrap service that only describes this node, and notes who asks.
+// It rejects all other calls with `reason`.
+func (f *Bootstrapper) registerDescription(s grpc.ServiceRegistrar, reply *describeReply, reason error) {
 	describe := func(_ context.Context, req *describeRequest) (*describeReply, error) {
 		f.callers.add(req.From)
 		return reply, nil

@@ -69,7 +69,8 @@ type Node struct {
 
 // Start starts a node, and returns once the node accepts client connections. If --join is set and
 // the data directory is empty, the node then waits to join a cluster. It also waits if it must
-// first check the cluster's release; see upgrade.go. Otherwise it serves as a member immediately.
+// first check the cluster's release, or listen for a cluster; see upgrade.go and founding.go.
+// Otherwise it serves as a member immediately.
 func Start(o Options) (*Node, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -202,11 +203,10 @@ func (n *Node) begin(ctx context.Context) error {
 	case id == nil && len(n.opts.Join) > 0:
 		n.wait()
 		n.startLater(ctx, n.join)
+	case id == nil && n.opts.ListensFirst && !n.opts.ForRestore:
+		n.listen(ctx)
 	case id == nil:
-		if err := n.self.FormAlone(); err != nil {
-			return err
-		}
-		return n.serve(ctx)
+		return n.found(ctx)
 	case n.stores.mustAskPeers(id):
 		n.waitUnconverted(id)
 		n.startLater(ctx, func(ctx context.Context) error { return n.upgrade(ctx, id) })

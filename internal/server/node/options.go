@@ -87,6 +87,11 @@ type Options struct {
 	// These settings apply to the whole process, so a node that shares it must leave them alone.
 	OwnsProcess bool
 
+	// ListensFirst makes a new node without Join listen for a few seconds before it forms a
+	// cluster, and join a cluster that calls it. Only a node whose address cannot have belonged to
+	// a cluster may do without it.
+	ListensFirst bool
+
 	// Development makes the node a development node. It is nil for an ordinary node.
 	Development *Development
 

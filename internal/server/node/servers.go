@@ -180,6 +180,14 @@ func (n *Node) wait() {
 
 // serveWaiting serves the ports until the node starts as a member.
 func (n *Node) serveWaiting(api *grpcapi.Uninitialized, peer *grpc.Server) {
+	n.rejectClients(api, peer)
+	// Close all replication connections from other nodes. Those nodes will reconnect.
+	n.serveOn(peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() }))
+}
+
+// rejectClients serves the client and HTTP ports until the node starts as a member. The node then
+// also stops the server `peer`.
+func (n *Node) rejectClients(api *grpcapi.Uninitialized, peer *grpc.Server) {
 	w := &waiting{
 		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Reject))...),
 		peer:   peer,
@@ -198,8 +206,6 @@ func (n *Node) serveWaiting(api *grpcapi.Uninitialized, peer *grpc.Server) {
 	n.mu.Unlock()
 	n.serveClients(w.client, w.json)
 	n.serveHTTPAPI(w.web)
-	// Close all replication connections from other nodes. Those nodes will reconnect.
-	n.serveOn(w.peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() }))
 }
 
 // stop shuts the servers down gracefully, so that calls in flight can finish, including the Init
@@ -217,6 +223,7 @@ func (w *waiting) stop() {
 func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2,
 		n.opts.ClientTimeout
+	o.Host, _, _ = net.SplitHostPort(n.HTTPAddress())
 	o.Authenticates = n.admin.AccessControlEnabled
 	o.Stream = n.admin.Stream
 	o.OnStreamRejected = n.notePollRejected
