@@ -10,12 +10,15 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
-	// Trailing zero fields are omitted. Nodes cannot decode First below level 4, or Force
-	// below timeline.WorkflowLevel.
-	if c.First != 0 || c.Force {
+	// Trailing zero fields are omitted. Nodes cannot decode First below level 4, Force below
+	// timeline.WorkflowLevel, or Exact below CronosLevel.
+	if c.First != 0 || c.Force || c.Exact {
 		p.body = codec.AppendNumbers(p.body, uint64(c.First))
 	}
-	if c.Force {
+	if c.Force || c.Exact {
+		p.body = codec.AppendBool(p.body, c.Force)
+	}
+	if c.Exact {
 		p.body = codec.AppendBool(p.body, true)
 	}
 	return p
@@ -34,8 +37,14 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 	}
 	if d.Len() > 0 {
 		c.Force = d.Bool()
-		if !c.Force {
-			d.Fail("the optional flag of a forced cancel must be set when present")
+		if !c.Force && d.Len() == 0 {
+			d.Fail("the optional flag of a forced cancel must be set when it is the last field")
+		}
+	}
+	if d.Len() > 0 {
+		c.Exact = d.Bool()
+		if !c.Exact || len(c.Events) != 1 {
+			d.Fail("the optional flag of an exact cancel must be set when present, and needs one event")
 		}
 	}
 	return c, d.finish()
@@ -62,12 +71,21 @@ func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
 func encodeMove(m *timeline.Move) (p parts) {
 	p.partition(m.Partition)
 	p.body = timeline.AppendMove(nil, m)
+	if m.Exact { // Nodes cannot decode this below CronosLevel.
+		p.body = codec.AppendBool(p.body, true)
+	}
 	return p
 }
 
 func decodeMove(d bodyDecoder) (*timeline.Move, error) {
 	m := &timeline.Move{Partition: d.partition()}
 	timeline.ReadMove(&d.Reader, m)
+	if d.Len() > 0 {
+		m.Exact = d.Bool()
+		if !m.Exact {
+			d.Fail("the optional flag of an exact move must be set when present")
+		}
+	}
 	return m, d.finish()
 }
 

@@ -339,10 +339,12 @@ func drawBody(t *rapid.T, k Kind) any {
 	case KindSetPolicy:
 		return &SetPolicy{Span: drawSpan(t), Policy: drawPolicy(t)}
 	case KindCancel:
-		return &timeline.Cancel{
+		c := &timeline.Cancel{
 			Partition: drawPartition(t), Events: several(t, 3, "events", drawRef),
 			First: rapid.Uint32().Draw(t, "first"), Force: rapid.Bool().Draw(t, "force"),
 		}
+		c.Exact = len(c.Events) == 1 && rapid.Bool().Draw(t, "exact")
+		return c
 	case KindSweep:
 		return &timeline.Sweep{Partitions: several(t, 3, "partitions", drawPartition)}
 	case KindMove:
@@ -350,6 +352,7 @@ func drawBody(t *rapid.T, k Kind) any {
 			Partition: drawPartition(t), Event: drawRef(t), DueMS: rapid.Int64().Draw(t, "due"),
 			DelayMS: rapid.Int64().Draw(t, "delay"),
 			Replace: rapid.Bool().Draw(t, "replace"), Payload: drawBytes(t, "payload"),
+			Exact: rapid.Bool().Draw(t, "exact"),
 		}
 	case KindChangeSchedule:
 		c := &timeline.ChangeSchedule{

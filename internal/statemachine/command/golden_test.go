@@ -42,7 +42,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Item.Record",
 				"Assignment.Terms", "Assignment.Custody", "Assignment.NameHash",
-				"Cancel.Force", "RecordWrite.Suspension",
+				"Cancel.Force", "Cancel.Exact", "Move.Exact", "RecordWrite.Suspension",
 				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Ref.Undoes", "Policy.HoldsIDs",
 				"RecordWrite.Start", "RecordWrite.Finish")...)
 		}
@@ -104,6 +104,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 	})
 	encodings["forced cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1},
 		&timeline.Cancel{Partition: part.Partition, Events: part.Events, Force: true})
+	encodings["exact cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1},
+		&timeline.Cancel{Partition: part.Partition, Events: part.Events, Exact: true})
+	encodings["exact move"] = mustEncode(t, Header{Kind: KindMove, SpanEpoch: 1, Timestamp: 2},
+		&timeline.Move{Partition: part.Partition, DueMS: 300, Exact: true})
 	encodings["suspension of a workflow"] = timeline.AppendRecordWrite(nil, &timeline.RecordWrite{
 		Action:     timeline.ActionSuspendWorkflow,
 		Suspension: timeline.Suspension{Steps: 2, Signals: 3, Cancelling: true, UntilMS: 300},

@@ -8,6 +8,9 @@ type Cancel struct {
 	Events    []Ref
 	First     uint32 // index of Events[0] in the client's request; 0 if the request has no request ID
 	Force     bool   // cancel started workflows like other jobs; requires WorkflowLevel
+	// Exact cancels the only event of the command only if that is pending at the position in its
+	// reference. It requires feature level 10.
+	Exact bool
 }
 
 // Changed is the result of cancelling or moving one event, or of changing a schedule.
@@ -71,6 +74,12 @@ func ApplyCancel(env Env, c *Cancel) ([]Changed, error) {
 		}
 		if err := lockedFor(env, items); err != nil {
 			return nil, err
+		}
+	}
+	if c.Exact {
+		refusal, err := refuseUnlessPendingAt(env, c.Partition, c.Events[0].Position)
+		if err != nil || refusal.Result != 0 {
+			return []Changed{refusal}, fatal(err)
 		}
 	}
 	e := newEditor(env)

@@ -18,6 +18,8 @@ type Move struct {
 	DelayMS   int64  // delay from the range's current time; used if DueMS is 0
 	Payload   []byte // the new payload, if Replace is set
 	Replace   bool
+	// Exact is like Cancel.Exact. A transaction cannot use it, so AppendMove omits it.
+	Exact bool
 }
 
 // ApplyMove reschedules an event and returns its new position. `revision` is the event's new
@@ -31,6 +33,12 @@ func ApplyMove(env Env, revision base.Timestamp, m *Move) (Changed, error) {
 	if env.mayHaveLocks {
 		if err := lockedFor(env, []Item{{Partition: m.Partition, Move: m}}); err != nil {
 			return Changed{}, err
+		}
+	}
+	if m.Exact {
+		refusal, err := refuseUnlessPendingAt(env, m.Partition, m.Event.Position)
+		if err != nil || refusal.Result != 0 {
+			return refusal, fatal(err)
 		}
 	}
 	if err := p.open(m.Partition); err != nil {
