@@ -317,6 +317,7 @@ func (d *Dispatcher) Stale(id SessionID) bool {
 
 func (del *delivery) moveTo(s *session, number uint64) {
 	del.session.unsettled--
+	del.session.window.leave(del)
 	s.unsettled++
 	del.session = s
 	del.number = number

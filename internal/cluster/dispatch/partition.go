@@ -216,6 +216,7 @@ func (l *partitionDispatcher) end(it *item, next itemState) {
 	if del := it.flight; del != nil {
 		del.become(deliveryEnded)
 		del.session.unsettled--
+		del.session.window.leave(del)
 		l.inFlight--
 	}
 	it.become(next)

@@ -69,7 +69,7 @@ func (s *session) credit() int {
 		return 0
 	}
 	if s.window.enabled() {
-		return max(0, min(int(s.granted-s.sent), s.window.size-s.unsettled))
+		return max(0, min(int(s.granted-s.sent), s.window.size+s.window.freed-s.unsettled))
 	}
 	return int(s.granted - s.sent)
 }
@@ -129,7 +129,8 @@ type SessionUpdate struct {
 	Sent         uint64
 	Member       wire.Member
 	Takers       []wire.Taker
-	ClientSilent bool // see wire.SessionOpen
+	ClientSilent bool         // see wire.SessionOpen
+	Answered     []wire.Claim // likewise
 }
 
 // Refresh applies a gateway's update to a session and keeps the session alive. It returns the
@@ -166,6 +167,7 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	}
 	d.take(now, s, n.Taken, n.Takers)
 	d.extend(now, s, n.Extended)
+	d.freePlaces(s, n.Answered)
 	return s.emitted, true
 }
 

@@ -3,8 +3,10 @@ package dispatch
 import (
 	"slices"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/membertime"
+	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
 // CronosDB's clients ack through any node, and do not report what their applications take. Their
@@ -26,7 +28,8 @@ const (
 
 // window is the flow control of one session. The zero value stands for a session without a window.
 type window struct {
-	size   int // maximum number of deliveries in flight
+	size   int // maximum number of deliveries in flight that the client has not answered
+	freed  int // deliveries in flight whose answers are being committed
 	ranges int // see SessionUpdate.Ranges
 
 	answers   uint64 // number of answers to the session's deliveries
@@ -43,6 +46,7 @@ type window struct {
 type windowMark struct {
 	progress uint64 // window.progress when the ack deadline last started
 	caughtUp uint64 // window.caughtUp when the ack deadline first started
+	freed    bool   // the delivery counts in window.freed
 }
 
 func (w *window) enabled() bool { return w.size > 0 }
@@ -75,6 +79,35 @@ func (w *window) answered(del *delivery) {
 	w.reached = del.number + 1
 	w.probe = notProbed
 	w.probePauseMS = 0
+}
+
+// freePlaces takes deliveries out of the window while their answers are being committed. Otherwise
+// the window would also limit the acks in one log entry. They stay in flight, so if a commit fails,
+// their deadlines expire as usual.
+func (d *Dispatcher) freePlaces(s *session, answered []wire.Claim) {
+	for _, c := range answered {
+		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: c.Partition}, s.group)
+		if l == nil {
+			continue
+		}
+		it := l.items[c.Position]
+		if it == nil || it.flight == nil || it.flight.session != s {
+			continue
+		}
+		isLatest := c.Attempt == it.deliveries && c.Generation == it.generation()
+		if isLatest && !it.flight.mark.freed {
+			it.flight.mark.freed = true
+			s.window.freed++
+		}
+	}
+}
+
+// leave notes that a delivery is no longer in flight to the window's session.
+func (w *window) leave(del *delivery) {
+	if del.mark.freed {
+		del.mark.freed = false
+		w.freed--
+	}
 }
 
 // queues reports whether the client is still working through the deliveries before del.

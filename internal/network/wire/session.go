@@ -44,6 +44,9 @@ type SessionOpen struct {
 	Takers []Taker // covers the deliveries by which Taken has grown
 	// ClientSilent is set if the client has stopped pinging.
 	ClientSilent bool
+	// Answered lists deliveries that no longer count against the Window, because the gateway has
+	// received their acks or nacks. It requires feature level 10.
+	Answered []Claim
 }
 
 // Extension extends the ack deadline of a delivery.
@@ -79,8 +82,11 @@ func (x *SessionOpen) Append(b []byte) []byte {
 	if x.Member.ID != 0 {
 		b = codec.AppendList(appendClaims(appendMember(b, x.Member), x.Claims), x.Takers,
 			func(b []byte, t *Taker) []byte { return codec.AppendBytes(binary.AppendUvarint(b, t.Below), t.Name) })
-		if x.ClientSilent {
-			b = codec.AppendBool(b, true)
+		if x.ClientSilent || len(x.Answered) > 0 {
+			b = codec.AppendBool(b, x.ClientSilent)
+		}
+		if len(x.Answered) > 0 {
+			b = appendClaims(b, x.Answered)
 		}
 	}
 	return b
@@ -123,7 +129,10 @@ func (x *SessionOpen) Decode(b []byte) error {
 		}
 		if d.Len() > 0 {
 			x.ClientSilent = d.Bool()
-			if !x.ClientSilent {
+			if d.Len() > 0 {
+				x.Answered = decodeClaims(&d)
+				last = min(last, uint64(len(x.Answered)))
+			} else if !x.ClientSilent {
 				last = 0
 			}
 		}

@@ -7,6 +7,16 @@ import (
 // RequestRefresh makes NeedsRefresh true until the next refresh.
 func (m *Machine) RequestRefresh() { m.session.unsent.requested = true }
 
+// Answered adds deliveries to wire.SessionOpen.Answered. A refresh that fails does not repeat them,
+// because the commit of their answers has the same effect.
+func (m *Machine) Answered(deliveries []wire.Claim) {
+	if m.session.phase != phaseOpen {
+		return
+	}
+	m.session.unsent.answered = append(m.session.unsent.answered, deliveries...)
+	m.RequestRefresh()
+}
+
 // NeedsRefresh reports whether the leader should hear from the session before its periodic refresh.
 func (m *Machine) NeedsRefresh(limit Limit) bool {
 	u := &m.session.unsent
@@ -43,6 +53,7 @@ func (m *Machine) NextRefresh(limit Limit, clientSilent bool) wire.SessionOpen {
 		message.Window = uint32(max(1, subscriber.Window/subscriber.machines))
 		message.Ranges = uint32(subscriber.machines)
 		message.Sent = subscriber.sent
+		message.Answered = s.unsent.answered
 	}
 	s.unsent = unsent{}
 	return message
