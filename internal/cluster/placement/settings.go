@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -42,6 +43,9 @@ func (t *term) set(r *request, req *catalogue.Setting) error {
 	changed := t.view.Settings
 	if err := changed.Set(req.Name, req.Value); err != nil {
 		return err
+	}
+	if req.Name == allocator.CronosBatchesSetting && t.opts.Store.Level() < command.CronosLevel {
+		return command.NotEnabled("the setting " + req.Name)
 	}
 	t.write([]mvcc.Op{put(catalogue.SettingKey(req.Name), catalogue.SettingTable.Encode(req))},
 		func(_ base.Timestamp, err error) {

@@ -40,6 +40,7 @@ type term struct {
 	transfers   map[base.NodeID][]allocator.Transfer
 	wakes       map[base.NodeID][]base.RangeID // likewise, the replicas to wake
 	permissions map[base.NodeID]permissionsReport
+	cronosNames map[base.NodeID]string // see wire.Heartbeat.CronosName
 	// deaf holds the time of the last heartbeat of each node that receives no responses.
 	deaf    map[base.NodeID]clock.Mono
 	sweepAt clock.Mono   // time of the next cleanup of dropped ranges
@@ -80,6 +81,7 @@ func (p *Placement) begin(number uint64) {
 		splitting:   make(map[base.RangeID]bool),
 		wakes:       make(map[base.NodeID][]base.RangeID),
 		permissions: make(map[base.NodeID]permissionsReport),
+		cronosNames: make(map[base.NodeID]string),
 		deaf:        make(map[base.NodeID]clock.Mono),
 	}
 	t.planner.term = t

@@ -101,7 +101,9 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 	}
 	m.Record = catalogue.Mark(m.Record, marks)
 	for i := range o.Groups {
-		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
+		group := o.Groups[i]
+		group.TrustsOffsets = false // A restored topic assigns the offsets after the backup again.
+		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&group))
 	}
 	return m
 }

@@ -51,7 +51,7 @@ func newHeartbeats(m *member) *heartbeats {
 	h.disk.group = &m.node.work
 	h.reporter = liveness.Reporter{
 		Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity,
-		Paths: m.relay, OnDisk: h.disk.run,
+		Paths: m.relay, OnDisk: h.disk.run, CronosName: m.node.opts.CronosNodeID,
 	}
 	return h
 }

@@ -22,10 +22,14 @@ type Settings struct {
 	MergeAfter  time.Duration // how long two ranges must be small and quiet before they merge; 0 means never
 	// CronosPartitions is the number of partitions of the topics that CronosDB's API creates.
 	CronosPartitions int
+	CronosBatches    bool // a delivery of CronosDB's API may have several events
 }
 
-// CronosPartitionsSetting is the name of Settings.CronosPartitions.
-const CronosPartitionsSetting = "cronos-partitions"
+// These are the names of Settings.CronosPartitions and Settings.CronosBatches.
+const (
+	CronosPartitionsSetting = "cronos-partitions"
+	CronosBatchesSetting    = "cronos-send-batches"
+)
 
 // Setting describes one of the Settings for display to users.
 type Setting struct {
@@ -47,7 +51,7 @@ var settings = []struct {
 	{"balance", "whether replicas and leaders are rebalanced to spread load", "on or off",
 		func(s Settings) string { return map[bool]string{false: "on", true: "off"}[s.NoRebalance] },
 		func(s *Settings, v string) bool { s.NoRebalance = v == "off"; return v == "on" || v == "off" }},
-	{CronosPartitionsSetting, "how many partitions a topic gets if CronosDB's API creates it",
+	{CronosPartitionsSetting, "how many partitions CronosDB's API lists, and gives a topic that it creates",
 		"a number from 1 to " + strconv.Itoa(catalogue.MaxPartitions),
 		func(s Settings) string { return strconv.Itoa(s.CronosPartitions) },
 		func(s *Settings, v string) (ok bool) {
@@ -55,6 +59,9 @@ var settings = []struct {
 			s.CronosPartitions = n
 			return err == nil && n >= 1 && n <= catalogue.MaxPartitions
 		}},
+	{CronosBatchesSetting, "whether CronosDB's API packs ready events into the field batch of a delivery", "on or off",
+		func(s Settings) string { return map[bool]string{false: "off", true: "on"}[s.CronosBatches] },
+		func(s *Settings, v string) bool { s.CronosBatches = v == "on"; return v == "on" || v == "off" }},
 	{"down-after", "how long a node may be unreachable before its replicas are replaced",
 		"a duration of at least " + MinDownAfter.String(),
 		func(s Settings) string { return s.DownAfter.String() },

@@ -20,6 +20,7 @@ func TestSettings(t *testing.T) {
 		{"split-size", "64", 0}, {"split-size", "7", fault.Invalid}, {"split-size", "-1", fault.Invalid},
 		{"cronos-partitions", "4096", 0}, {"cronos-partitions", "4097", fault.Invalid},
 		{"cronos-partitions", "0", fault.Invalid},
+		{"cronos-send-batches", "on", 0}, {"cronos-send-batches", "yes", fault.Invalid},
 		{"merge-after", "0", 0}, {"merge-after", "10s", 0}, {"merge-after", "9s", fault.Invalid},
 		{"split-load", "0", 0}, {"split-load", "100", 0}, {"split-load", "99", fault.Invalid},
 		{"colour", "red", fault.NotFound},
@@ -31,6 +32,7 @@ func TestSettings(t *testing.T) {
 	}
 	want := []Setting{
 		{"balance", "off", "on", ""}, {"cronos-partitions", "4096", "1", ""},
+		{"cronos-send-batches", "on", "off", ""},
 		{"down-after", "1m0s", "50s", ""}, {"merge-after", "10s", "0s", ""}, {"moves-per-node", "5", "2", ""},
 		{"snapshot-rate", "8", "64", ""}, {"split-load", "100", "0", ""}, {"split-size", "64", "96", ""},
 	}

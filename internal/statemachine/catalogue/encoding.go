@@ -244,8 +244,8 @@ func readTopicRecord(r *codec.Reader, t *Topic) {
 func AppendGroup(b []byte, g *Group) []byte {
 	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(g.ID), uint64(g.Topic)), g.Name)
 	b = timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)
-	b = append(codec.AppendBool(b, g.Ready),
-		codec.Flag(groupDeleted, g.Deleted)|codec.Flag(groupPushes, g.Push != Push{}))
+	b = append(codec.AppendBool(b, g.Ready), codec.Flag(groupDeleted, g.Deleted)|
+		codec.Flag(groupPushes, g.Push != Push{})|codec.Flag(groupTrustsOffsets, g.TrustsOffsets))
 	return AppendPush(b, &g.Push)
 }
 
@@ -254,6 +254,7 @@ func AppendGroup(b []byte, g *Group) []byte {
 const (
 	groupDeleted = 1 << iota
 	groupPushes
+	groupTrustsOffsets // requires feature level 10
 )
 
 // AppendPush appends the encoding of a push target, or nothing if it is zero. An empty URL and an
@@ -285,9 +286,10 @@ func ReadGroup(r *codec.Reader, g *Group) {
 	g.ID, g.Topic, g.Name = base.GroupID(r.Uvarint()), base.TopicID(r.Uvarint()), r.Text()
 	g.Start, g.Policy, g.Ready = timeline.ReadStart(r), timeline.ReadPolicy(r), r.Bool()
 	flags := r.Byte()
-	if flags > groupDeleted|groupPushes {
+	if flags > groupDeleted|groupPushes|groupTrustsOffsets {
 		r.Fail("a group has the unknown flags %#x", flags)
 	}
+	g.TrustsOffsets = flags&groupTrustsOffsets != 0
 	if g.Deleted, g.Push = flags&groupDeleted != 0, (Push{}); flags&groupPushes != 0 {
 		g.Push = ReadPush(r)
 	}

@@ -123,6 +123,9 @@ type Group struct {
 	Ready   bool            // the group's cursor and policy have been written to every partition
 	Deleted bool            // the group is being deleted; the record stays until all partitions have removed it
 	Push    Push
+	// TrustsOffsets lets the start offsets of CronosDB's API apply to the existing group. The
+	// clients of a group from before feature level 10 may have saved offsets that are too high.
+	TrustsOffsets bool
 }
 
 // Push is the HTTP endpoint to which a group's events are pushed. Its URL is empty for an ordinary

@@ -217,7 +217,7 @@ func TestInvalidClusterChangesAreRejected(t *testing.T) {
 		{"remove a living node", "invalid_argument", "drain it first", "remove|1"},
 		{"remove no node", "not_found", "no node 9", "remove|9"},
 		{"cancel no operator", "not_found", "no operator 7", "operators|cancel|7"},
-		{"set nothing", "not_found", "use one of balance, cronos-partitions, down-after", "set|nope|1"},
+		{"set nothing", "not_found", "use one of balance, cronos-partitions, cronos-send-batches", "set|nope|1"},
 		{"set it too low", "invalid_argument", "from 8 to 1024", "set|split-size|1"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
