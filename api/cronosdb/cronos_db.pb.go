@@ -4,8 +4,12 @@
 // 	protoc        (unknown)
 // source: cronosdb/cronos_db.proto
 
-// The gRPC API of CronosDB, as Almanac serves it. The package, service and field names, and the
+// The gRPC API of CronosDB 1.0, as Almanac serves it. The package, service and field names, and the
 // field numbers, are those that CronosDB's clients use. All times are in milliseconds since 1970.
+//
+// With the cluster setting cronos-partitions at N, a partition ID p below N stands for each
+// partition q of a topic with q mod N = p. Only an Event has the ID of its own partition.
+//
 // docs/developing/cronosdb-compatibility.md lists the differences in behaviour.
 
 package cronosdb
@@ -44,7 +48,7 @@ type Event struct {
 	PartitionId int32 `protobuf:"varint,8,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
 	// Always 0.
 	Checksum uint32 `protobuf:"varint,9,opt,name=checksum,proto3" json:"checksum,omitempty"`
-	// Always 0.
+	// An opaque number that an EventReference needs.
 	Term          int64 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -206,11 +210,16 @@ func (x *PublishRequest) GetAllowDuplicate() bool {
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// False if the event was rejected or is a duplicate. An unknown outcome is a gRPC error.
-	Success       bool   `protobuf:"varint,1,opt,name=success,proto3" json:"success,omitempty"`
-	Error         string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
-	Offset        int64  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
-	PartitionId   int32  `protobuf:"varint,4,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
-	ScheduleTs    int64  `protobuf:"varint,5,opt,name=schedule_ts,json=scheduleTs,proto3" json:"schedule_ts,omitempty"`
+	Success     bool   `protobuf:"varint,1,opt,name=success,proto3" json:"success,omitempty"`
+	Error       string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	Offset      int64  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	PartitionId int32  `protobuf:"varint,4,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
+	ScheduleTs  int64  `protobuf:"varint,5,opt,name=schedule_ts,json=scheduleTs,proto3" json:"schedule_ts,omitempty"`
+	// An opaque number that an EventReference needs.
+	Term int64 `protobuf:"varint,6,opt,name=term,proto3" json:"term,omitempty"`
+	// The gRPC code of the error: ResourceExhausted for a rate limit, a quota or a full disk, and
+	// otherwise InvalidArgument.
+	ErrorCode     int32 `protobuf:"varint,7,opt,name=error_code,json=errorCode,proto3" json:"error_code,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -280,17 +289,321 @@ func (x *PublishResponse) GetScheduleTs() int64 {
 	return 0
 }
 
-type PublishBatchRequest struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Events         []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	AllowDuplicate bool                   `protobuf:"varint,2,opt,name=allow_duplicate,json=allowDuplicate,proto3" json:"allow_duplicate,omitempty"`
+func (x *PublishResponse) GetTerm() int64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *PublishResponse) GetErrorCode() int32 {
+	if x != nil {
+		return x.ErrorCode
+	}
+	return 0
+}
+
+// EventReference names an event with the values that its publish has returned. A reschedule does
+// not change it.
+type EventReference struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only routes the client's request.
+	PartitionId   int32  `protobuf:"varint,1,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
+	Offset        int64  `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	Term          int64  `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
+	MessageId     string `protobuf:"bytes,4,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	Topic         string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EventReference) Reset() {
+	*x = EventReference{}
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventReference) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventReference) ProtoMessage() {}
+
+func (x *EventReference) ProtoReflect() protoreflect.Message {
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventReference.ProtoReflect.Descriptor instead.
+func (*EventReference) Descriptor() ([]byte, []int) {
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *EventReference) GetPartitionId() int32 {
+	if x != nil {
+		return x.PartitionId
+	}
+	return 0
+}
+
+func (x *EventReference) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *EventReference) GetTerm() int64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *EventReference) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *EventReference) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+type EventStateRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reference     *EventReference        `protobuf:"bytes,1,opt,name=reference,proto3" json:"reference,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EventStateRequest) Reset() {
+	*x = EventStateRequest{}
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventStateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventStateRequest) ProtoMessage() {}
+
+func (x *EventStateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventStateRequest.ProtoReflect.Descriptor instead.
+func (*EventStateRequest) Descriptor() ([]byte, []int) {
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *EventStateRequest) GetReference() *EventReference {
+	if x != nil {
+		return x.Reference
+	}
+	return nil
+}
+
+type EventStateResponse struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Reference *EventReference        `protobuf:"bytes,1,opt,name=reference,proto3" json:"reference,omitempty"`
+	// A reschedule gives the event a new offset.
+	CurrentOffset int64 `protobuf:"varint,2,opt,name=current_offset,json=currentOffset,proto3" json:"current_offset,omitempty"`
+	// The revision starts as the offset and the term of the reference, and changes with each
+	// reschedule.
+	RevisionOffset int64 `protobuf:"varint,3,opt,name=revision_offset,json=revisionOffset,proto3" json:"revision_offset,omitempty"`
+	RevisionTerm   int64 `protobuf:"varint,4,opt,name=revision_term,json=revisionTerm,proto3" json:"revision_term,omitempty"`
+	ScheduleTs     int64 `protobuf:"varint,5,opt,name=schedule_ts,json=scheduleTs,proto3" json:"schedule_ts,omitempty"`
+	Canceled       bool  `protobuf:"varint,6,opt,name=canceled,proto3" json:"canceled,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
+func (x *EventStateResponse) Reset() {
+	*x = EventStateResponse{}
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventStateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventStateResponse) ProtoMessage() {}
+
+func (x *EventStateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventStateResponse.ProtoReflect.Descriptor instead.
+func (*EventStateResponse) Descriptor() ([]byte, []int) {
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *EventStateResponse) GetReference() *EventReference {
+	if x != nil {
+		return x.Reference
+	}
+	return nil
+}
+
+func (x *EventStateResponse) GetCurrentOffset() int64 {
+	if x != nil {
+		return x.CurrentOffset
+	}
+	return 0
+}
+
+func (x *EventStateResponse) GetRevisionOffset() int64 {
+	if x != nil {
+		return x.RevisionOffset
+	}
+	return 0
+}
+
+func (x *EventStateResponse) GetRevisionTerm() int64 {
+	if x != nil {
+		return x.RevisionTerm
+	}
+	return 0
+}
+
+func (x *EventStateResponse) GetScheduleTs() int64 {
+	if x != nil {
+		return x.ScheduleTs
+	}
+	return 0
+}
+
+func (x *EventStateResponse) GetCanceled() bool {
+	if x != nil {
+		return x.Canceled
+	}
+	return false
+}
+
+type EventMutationRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Reference *EventReference        `protobuf:"bytes,1,opt,name=reference,proto3" json:"reference,omitempty"`
+	// Must have 1 to 128 bytes. It is not stored, because the event's state reveals a retry.
+	RequestId string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// The call fails with Aborted if the event has another revision.
+	ExpectedRevisionOffset int64 `protobuf:"varint,3,opt,name=expected_revision_offset,json=expectedRevisionOffset,proto3" json:"expected_revision_offset,omitempty"`
+	ExpectedRevisionTerm   int64 `protobuf:"varint,4,opt,name=expected_revision_term,json=expectedRevisionTerm,proto3" json:"expected_revision_term,omitempty"`
+	// The new due time, which must be in the future; 0 for a cancel.
+	ScheduleTs    int64 `protobuf:"varint,5,opt,name=schedule_ts,json=scheduleTs,proto3" json:"schedule_ts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EventMutationRequest) Reset() {
+	*x = EventMutationRequest{}
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventMutationRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventMutationRequest) ProtoMessage() {}
+
+func (x *EventMutationRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventMutationRequest.ProtoReflect.Descriptor instead.
+func (*EventMutationRequest) Descriptor() ([]byte, []int) {
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *EventMutationRequest) GetReference() *EventReference {
+	if x != nil {
+		return x.Reference
+	}
+	return nil
+}
+
+func (x *EventMutationRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+func (x *EventMutationRequest) GetExpectedRevisionOffset() int64 {
+	if x != nil {
+		return x.ExpectedRevisionOffset
+	}
+	return 0
+}
+
+func (x *EventMutationRequest) GetExpectedRevisionTerm() int64 {
+	if x != nil {
+		return x.ExpectedRevisionTerm
+	}
+	return 0
+}
+
+func (x *EventMutationRequest) GetScheduleTs() int64 {
+	if x != nil {
+		return x.ScheduleTs
+	}
+	return 0
+}
+
+type PublishBatchRequest struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Events           []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	AllowDuplicate   bool                   `protobuf:"varint,2,opt,name=allow_duplicate,json=allowDuplicate,proto3" json:"allow_duplicate,omitempty"`
+	ReturnReferences bool                   `protobuf:"varint,3,opt,name=return_references,json=returnReferences,proto3" json:"return_references,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
 func (x *PublishBatchRequest) Reset() {
 	*x = PublishBatchRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[3]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -302,7 +615,7 @@ func (x *PublishBatchRequest) String() string {
 func (*PublishBatchRequest) ProtoMessage() {}
 
 func (x *PublishBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[3]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -315,7 +628,7 @@ func (x *PublishBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishBatchRequest.ProtoReflect.Descriptor instead.
 func (*PublishBatchRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{3}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PublishBatchRequest) GetEvents() []*Event {
@@ -332,6 +645,13 @@ func (x *PublishBatchRequest) GetAllowDuplicate() bool {
 	return false
 }
 
+func (x *PublishBatchRequest) GetReturnReferences() bool {
+	if x != nil {
+		return x.ReturnReferences
+	}
+	return false
+}
+
 type PublishBatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// False only if error_count is above zero.
@@ -342,15 +662,17 @@ type PublishBatchResponse struct {
 	DuplicateCount int32  `protobuf:"varint,4,opt,name=duplicate_count,json=duplicateCount,proto3" json:"duplicate_count,omitempty"`
 	ErrorCount     int32  `protobuf:"varint,5,opt,name=error_count,json=errorCount,proto3" json:"error_count,omitempty"`
 	// The offsets of the first and the last published event, in the order of the request.
-	FirstOffset   int64 `protobuf:"varint,6,opt,name=first_offset,json=firstOffset,proto3" json:"first_offset,omitempty"`
-	LastOffset    int64 `protobuf:"varint,7,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
+	FirstOffset int64 `protobuf:"varint,6,opt,name=first_offset,json=firstOffset,proto3" json:"first_offset,omitempty"`
+	LastOffset  int64 `protobuf:"varint,7,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
+	// One for each published event, if the request has return_references.
+	References    []*EventReference `protobuf:"bytes,8,rep,name=references,proto3" json:"references,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishBatchResponse) Reset() {
 	*x = PublishBatchResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[4]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +684,7 @@ func (x *PublishBatchResponse) String() string {
 func (*PublishBatchResponse) ProtoMessage() {}
 
 func (x *PublishBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[4]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +697,7 @@ func (x *PublishBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishBatchResponse.ProtoReflect.Descriptor instead.
 func (*PublishBatchResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{4}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PublishBatchResponse) GetSuccess() bool {
@@ -427,16 +749,23 @@ func (x *PublishBatchResponse) GetLastOffset() int64 {
 	return 0
 }
 
+func (x *PublishBatchResponse) GetReferences() []*EventReference {
+	if x != nil {
+		return x.References
+	}
+	return nil
+}
+
 type SubscribeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ConsumerGroup string                 `protobuf:"bytes,1,opt,name=consumer_group,json=consumerGroup,proto3" json:"consumer_group,omitempty"`
 	Topic         string                 `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// -1 means all partitions.
 	PartitionId int32 `protobuf:"varint,3,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
-	// Where a new group starts: 0 is the earliest event, and -1 the latest. A positive offset skips
-	// the due events below it, up to the due time of the event before it in the partition.
+	// With 0 or -1, a new group starts at the earliest event. In a stream of one partition, a
+	// positive offset skips the due events below it, up to the due time of the event before it.
 	StartOffset int64 `protobuf:"varint,4,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
-	// The most events that may be unacknowledged; 0 means 1,000. It is capped at 10,000.
+	// The most events that the client may hold unanswered; 0 means 1,000. It is capped at 10,000.
 	MaxBufferSize int32 `protobuf:"varint,5,opt,name=max_buffer_size,json=maxBufferSize,proto3" json:"max_buffer_size,omitempty"`
 	// Ignored.
 	SubscriptionId string `protobuf:"bytes,6,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
@@ -448,7 +777,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[5]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +789,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[5]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +802,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{5}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SubscribeRequest) GetConsumerGroup() string {
@@ -532,7 +861,8 @@ type Delivery struct {
 	// 1 for the first delivery of the event.
 	Attempt      int32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	AckTimeoutMs int32 `protobuf:"varint,4,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
-	// Always empty, because an ack names one event.
+	// Replaces event if the cluster setting cronos-send-batches is on, and several events of one
+	// partition are ready for their first attempt. One ack or nack settles them all.
 	Batch         []*Event `protobuf:"bytes,5,rep,name=batch,proto3" json:"batch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -540,7 +870,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[6]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -552,7 +882,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[6]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -565,7 +895,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{6}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Delivery) GetEvent() *Event {
@@ -618,7 +948,7 @@ type AckRequest struct {
 
 func (x *AckRequest) Reset() {
 	*x = AckRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[7]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -630,7 +960,7 @@ func (x *AckRequest) String() string {
 func (*AckRequest) ProtoMessage() {}
 
 func (x *AckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[7]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -643,7 +973,7 @@ func (x *AckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckRequest.ProtoReflect.Descriptor instead.
 func (*AckRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{7}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AckRequest) GetDeliveryId() string {
@@ -678,7 +1008,7 @@ type AckResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Success bool                   `protobuf:"varint,1,opt,name=success,proto3" json:"success,omitempty"`
 	Error   string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
-	// The offset of the acknowledged event plus one; 0 for a nack.
+	// Always -1, which claims no progress, so a client saves no checkpoint. The group has its own.
 	CommittedOffset int64 `protobuf:"varint,3,opt,name=committed_offset,json=committedOffset,proto3" json:"committed_offset,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -686,7 +1016,7 @@ type AckResponse struct {
 
 func (x *AckResponse) Reset() {
 	*x = AckResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[8]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +1028,7 @@ func (x *AckResponse) String() string {
 func (*AckResponse) ProtoMessage() {}
 
 func (x *AckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[8]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +1041,7 @@ func (x *AckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResponse.ProtoReflect.Descriptor instead.
 func (*AckResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{8}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AckResponse) GetSuccess() bool {
@@ -752,7 +1082,7 @@ type ReplayRequest struct {
 	ConsumerGroup string `protobuf:"bytes,7,opt,name=consumer_group,json=consumerGroup,proto3" json:"consumer_group,omitempty"`
 	// Ignored.
 	SubscriptionId string `protobuf:"bytes,8,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
-	// 1 keeps the intervals between the due times, 2 halves them, and 0 means no delays.
+	// 0 and 1 mean no pauses. Any other speed, from 0.001, pauses for 10 ms / speed after each event.
 	Speed         float64 `protobuf:"fixed64,9,opt,name=speed,proto3" json:"speed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -760,7 +1090,7 @@ type ReplayRequest struct {
 
 func (x *ReplayRequest) Reset() {
 	*x = ReplayRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[9]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +1102,7 @@ func (x *ReplayRequest) String() string {
 func (*ReplayRequest) ProtoMessage() {}
 
 func (x *ReplayRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[9]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +1115,7 @@ func (x *ReplayRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayRequest.ProtoReflect.Descriptor instead.
 func (*ReplayRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{9}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReplayRequest) GetTopic() string {
@@ -862,7 +1192,7 @@ type ReplayEvent struct {
 
 func (x *ReplayEvent) Reset() {
 	*x = ReplayEvent{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[10]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +1204,7 @@ func (x *ReplayEvent) String() string {
 func (*ReplayEvent) ProtoMessage() {}
 
 func (x *ReplayEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[10]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +1217,7 @@ func (x *ReplayEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayEvent.ProtoReflect.Descriptor instead.
 func (*ReplayEvent) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{10}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReplayEvent) GetEvent() *Event {
@@ -913,7 +1243,7 @@ type GetPartitionRequest struct {
 
 func (x *GetPartitionRequest) Reset() {
 	*x = GetPartitionRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[11]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -925,7 +1255,7 @@ func (x *GetPartitionRequest) String() string {
 func (*GetPartitionRequest) ProtoMessage() {}
 
 func (x *GetPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[11]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -938,7 +1268,7 @@ func (x *GetPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPartitionRequest.ProtoReflect.Descriptor instead.
 func (*GetPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{11}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetPartitionRequest) GetPartitionId() int32 {
@@ -952,8 +1282,8 @@ type PartitionInfo struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	PartitionId int32                  `protobuf:"varint,1,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
 	Topic       string                 `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The responding node's --cronos-node-id, or else the client address of a live node. Any node
-	// serves any partition.
+	// The --cronos-node-id, or else the client address, of the partition's leader. If the topics have
+	// different leaders, it names any live node. Any node serves any partition.
 	LeaderId string `protobuf:"bytes,3,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"`
 	// Up to three live nodes, starting with leader_id.
 	ReplicaIds []string `protobuf:"bytes,4,rep,name=replica_ids,json=replicaIds,proto3" json:"replica_ids,omitempty"`
@@ -961,7 +1291,7 @@ type PartitionInfo struct {
 	HighWatermark int64 `protobuf:"varint,5,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The highest offset in any topic, or -1 if there is none. Only GetPartition sets it.
 	LastOffset int64 `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
-	// Always 0.
+	// 1. Only GetPartition sets it.
 	SegmentCount int32 `protobuf:"varint,7,opt,name=segment_count,json=segmentCount,proto3" json:"segment_count,omitempty"`
 	// The size of the events before compression. Only GetPartition sets it.
 	DiskUsageBytes int64 `protobuf:"varint,8,opt,name=disk_usage_bytes,json=diskUsageBytes,proto3" json:"disk_usage_bytes,omitempty"`
@@ -971,7 +1301,7 @@ type PartitionInfo struct {
 
 func (x *PartitionInfo) Reset() {
 	*x = PartitionInfo{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[12]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +1313,7 @@ func (x *PartitionInfo) String() string {
 func (*PartitionInfo) ProtoMessage() {}
 
 func (x *PartitionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[12]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1326,7 @@ func (x *PartitionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionInfo.ProtoReflect.Descriptor instead.
 func (*PartitionInfo) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{12}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PartitionInfo) GetPartitionId() int32 {
@@ -1064,7 +1394,7 @@ type ListPartitionsRequest struct {
 
 func (x *ListPartitionsRequest) Reset() {
 	*x = ListPartitionsRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[13]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1076,7 +1406,7 @@ func (x *ListPartitionsRequest) String() string {
 func (*ListPartitionsRequest) ProtoMessage() {}
 
 func (x *ListPartitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[13]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1089,7 +1419,7 @@ func (x *ListPartitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPartitionsRequest.ProtoReflect.Descriptor instead.
 func (*ListPartitionsRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{13}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListPartitionsRequest) GetTopic() string {
@@ -1100,15 +1430,19 @@ func (x *ListPartitionsRequest) GetTopic() string {
 }
 
 type ListPartitionsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Partitions    []*PartitionInfo       `protobuf:"bytes,1,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Partitions []*PartitionInfo       `protobuf:"bytes,1,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// The client address of each node that is not known to be down, by its name in leader_id.
+	NodeAddresses map[string]string `protobuf:"bytes,2,rep,name=node_addresses,json=nodeAddresses,proto3" json:"node_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Always 1.
+	DiscoveryVersion uint32 `protobuf:"varint,3,opt,name=discovery_version,json=discoveryVersion,proto3" json:"discovery_version,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ListPartitionsResponse) Reset() {
 	*x = ListPartitionsResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[14]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1120,7 +1454,7 @@ func (x *ListPartitionsResponse) String() string {
 func (*ListPartitionsResponse) ProtoMessage() {}
 
 func (x *ListPartitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[14]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1133,7 +1467,7 @@ func (x *ListPartitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPartitionsResponse.ProtoReflect.Descriptor instead.
 func (*ListPartitionsResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{14}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListPartitionsResponse) GetPartitions() []*PartitionInfo {
@@ -1141,6 +1475,20 @@ func (x *ListPartitionsResponse) GetPartitions() []*PartitionInfo {
 		return x.Partitions
 	}
 	return nil
+}
+
+func (x *ListPartitionsResponse) GetNodeAddresses() map[string]string {
+	if x != nil {
+		return x.NodeAddresses
+	}
+	return nil
+}
+
+func (x *ListPartitionsResponse) GetDiscoveryVersion() uint32 {
+	if x != nil {
+		return x.DiscoveryVersion
+	}
+	return 0
 }
 
 type GetWALStatusRequest struct {
@@ -1152,7 +1500,7 @@ type GetWALStatusRequest struct {
 
 func (x *GetWALStatusRequest) Reset() {
 	*x = GetWALStatusRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[15]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1164,7 +1512,7 @@ func (x *GetWALStatusRequest) String() string {
 func (*GetWALStatusRequest) ProtoMessage() {}
 
 func (x *GetWALStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[15]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1177,7 +1525,7 @@ func (x *GetWALStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetWALStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetWALStatusRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{15}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetWALStatusRequest) GetPartitionId() int32 {
@@ -1209,7 +1557,7 @@ type WALStatus struct {
 
 func (x *WALStatus) Reset() {
 	*x = WALStatus{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[16]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1569,7 @@ func (x *WALStatus) String() string {
 func (*WALStatus) ProtoMessage() {}
 
 func (x *WALStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[16]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,7 +1582,7 @@ func (x *WALStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WALStatus.ProtoReflect.Descriptor instead.
 func (*WALStatus) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{16}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WALStatus) GetPartitionId() int32 {
@@ -1309,7 +1657,7 @@ type GetSchedulerStatusRequest struct {
 
 func (x *GetSchedulerStatusRequest) Reset() {
 	*x = GetSchedulerStatusRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[17]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1321,7 +1669,7 @@ func (x *GetSchedulerStatusRequest) String() string {
 func (*GetSchedulerStatusRequest) ProtoMessage() {}
 
 func (x *GetSchedulerStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[17]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1334,7 +1682,7 @@ func (x *GetSchedulerStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSchedulerStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetSchedulerStatusRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{17}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetSchedulerStatusRequest) GetPartitionId() int32 {
@@ -1363,7 +1711,7 @@ type SchedulerStatus struct {
 
 func (x *SchedulerStatus) Reset() {
 	*x = SchedulerStatus{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[18]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1723,7 @@ func (x *SchedulerStatus) String() string {
 func (*SchedulerStatus) ProtoMessage() {}
 
 func (x *SchedulerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[18]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1736,7 @@ func (x *SchedulerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulerStatus.ProtoReflect.Descriptor instead.
 func (*SchedulerStatus) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{18}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SchedulerStatus) GetPartitionId() int32 {
@@ -1451,7 +1799,7 @@ type CompactRequest struct {
 
 func (x *CompactRequest) Reset() {
 	*x = CompactRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[19]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1811,7 @@ func (x *CompactRequest) String() string {
 func (*CompactRequest) ProtoMessage() {}
 
 func (x *CompactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[19]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1824,7 @@ func (x *CompactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactRequest.ProtoReflect.Descriptor instead.
 func (*CompactRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{19}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CompactRequest) GetPartitionId() int32 {
@@ -1512,7 +1860,7 @@ type CompactResponse struct {
 
 func (x *CompactResponse) Reset() {
 	*x = CompactResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[20]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1524,7 +1872,7 @@ func (x *CompactResponse) String() string {
 func (*CompactResponse) ProtoMessage() {}
 
 func (x *CompactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[20]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1537,7 +1885,7 @@ func (x *CompactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactResponse.ProtoReflect.Descriptor instead.
 func (*CompactResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{20}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CompactResponse) GetSuccess() bool {
@@ -1580,7 +1928,7 @@ type RetentionRequest struct {
 
 func (x *RetentionRequest) Reset() {
 	*x = RetentionRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[21]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1592,7 +1940,7 @@ func (x *RetentionRequest) String() string {
 func (*RetentionRequest) ProtoMessage() {}
 
 func (x *RetentionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[21]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1605,7 +1953,7 @@ func (x *RetentionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetentionRequest.ProtoReflect.Descriptor instead.
 func (*RetentionRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{21}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RetentionRequest) GetPartitionId() int32 {
@@ -1648,7 +1996,7 @@ type RetentionResponse struct {
 
 func (x *RetentionResponse) Reset() {
 	*x = RetentionResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[22]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +2008,7 @@ func (x *RetentionResponse) String() string {
 func (*RetentionResponse) ProtoMessage() {}
 
 func (x *RetentionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[22]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +2021,7 @@ func (x *RetentionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetentionResponse.ProtoReflect.Descriptor instead.
 func (*RetentionResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{22}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RetentionResponse) GetSuccess() bool {
@@ -1715,7 +2063,7 @@ type SplitPartitionRequest struct {
 
 func (x *SplitPartitionRequest) Reset() {
 	*x = SplitPartitionRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[23]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1727,7 +2075,7 @@ func (x *SplitPartitionRequest) String() string {
 func (*SplitPartitionRequest) ProtoMessage() {}
 
 func (x *SplitPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[23]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1740,7 +2088,7 @@ func (x *SplitPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitPartitionRequest.ProtoReflect.Descriptor instead.
 func (*SplitPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{23}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SplitPartitionRequest) GetSourcePartitionId() int32 {
@@ -1776,7 +2124,7 @@ type SplitPartitionResponse struct {
 
 func (x *SplitPartitionResponse) Reset() {
 	*x = SplitPartitionResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[24]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1788,7 +2136,7 @@ func (x *SplitPartitionResponse) String() string {
 func (*SplitPartitionResponse) ProtoMessage() {}
 
 func (x *SplitPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[24]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1801,7 +2149,7 @@ func (x *SplitPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitPartitionResponse.ProtoReflect.Descriptor instead.
 func (*SplitPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{24}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SplitPartitionResponse) GetSuccess() bool {
@@ -1844,7 +2192,7 @@ type CreateConsumerGroupRequest struct {
 
 func (x *CreateConsumerGroupRequest) Reset() {
 	*x = CreateConsumerGroupRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[25]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1856,7 +2204,7 @@ func (x *CreateConsumerGroupRequest) String() string {
 func (*CreateConsumerGroupRequest) ProtoMessage() {}
 
 func (x *CreateConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[25]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1869,7 +2217,7 @@ func (x *CreateConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*CreateConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{25}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CreateConsumerGroupRequest) GetGroupId() string {
@@ -1903,7 +2251,7 @@ type CreateConsumerGroupResponse struct {
 
 func (x *CreateConsumerGroupResponse) Reset() {
 	*x = CreateConsumerGroupResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[26]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1915,7 +2263,7 @@ func (x *CreateConsumerGroupResponse) String() string {
 func (*CreateConsumerGroupResponse) ProtoMessage() {}
 
 func (x *CreateConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[26]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1928,7 +2276,7 @@ func (x *CreateConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*CreateConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{26}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CreateConsumerGroupResponse) GetSuccess() bool {
@@ -1954,7 +2302,7 @@ type GetConsumerGroupRequest struct {
 
 func (x *GetConsumerGroupRequest) Reset() {
 	*x = GetConsumerGroupRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[27]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1966,7 +2314,7 @@ func (x *GetConsumerGroupRequest) String() string {
 func (*GetConsumerGroupRequest) ProtoMessage() {}
 
 func (x *GetConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[27]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1979,7 +2327,7 @@ func (x *GetConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{27}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetConsumerGroupRequest) GetGroupId() string {
@@ -1994,8 +2342,8 @@ type ConsumerGroupMetadata struct {
 	GroupId    string                 `protobuf:"bytes,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	Topic      string                 `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	Partitions []int32                `protobuf:"varint,3,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
-	// For each partition in which the group has made progress: the offset of the event at its
-	// cursor, plus one.
+	// For each partition, an offset below which the group has finished all events. A partition is
+	// omitted while it has events to retry, or more than 10,000 that are unfinished or not due yet.
 	CommittedOffsets map[int32]int64 `protobuf:"bytes,4,rep,name=committed_offsets,json=committedOffsets,proto3" json:"committed_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The fields 5 and 6 are never set.
 	MemberOffsets   map[string]int64 `protobuf:"bytes,5,rep,name=member_offsets,json=memberOffsets,proto3" json:"member_offsets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
@@ -2006,7 +2354,7 @@ type ConsumerGroupMetadata struct {
 
 func (x *ConsumerGroupMetadata) Reset() {
 	*x = ConsumerGroupMetadata{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[28]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2366,7 @@ func (x *ConsumerGroupMetadata) String() string {
 func (*ConsumerGroupMetadata) ProtoMessage() {}
 
 func (x *ConsumerGroupMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[28]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2379,7 @@ func (x *ConsumerGroupMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupMetadata.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupMetadata) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{28}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ConsumerGroupMetadata) GetGroupId() string {
@@ -2085,7 +2433,7 @@ type ListConsumerGroupsRequest struct {
 
 func (x *ListConsumerGroupsRequest) Reset() {
 	*x = ListConsumerGroupsRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[29]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2445,7 @@ func (x *ListConsumerGroupsRequest) String() string {
 func (*ListConsumerGroupsRequest) ProtoMessage() {}
 
 func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[29]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,7 +2458,7 @@ func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{29}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListConsumerGroupsRequest) GetTopic() string {
@@ -2129,7 +2477,7 @@ type ListConsumerGroupsResponse struct {
 
 func (x *ListConsumerGroupsResponse) Reset() {
 	*x = ListConsumerGroupsResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[30]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2141,7 +2489,7 @@ func (x *ListConsumerGroupsResponse) String() string {
 func (*ListConsumerGroupsResponse) ProtoMessage() {}
 
 func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[30]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2154,7 +2502,7 @@ func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{30}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListConsumerGroupsResponse) GetGroups() []*ConsumerGroupMetadata {
@@ -2174,7 +2522,7 @@ type RebalanceConsumerGroupRequest struct {
 
 func (x *RebalanceConsumerGroupRequest) Reset() {
 	*x = RebalanceConsumerGroupRequest{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[31]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2534,7 @@ func (x *RebalanceConsumerGroupRequest) String() string {
 func (*RebalanceConsumerGroupRequest) ProtoMessage() {}
 
 func (x *RebalanceConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[31]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2547,7 @@ func (x *RebalanceConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*RebalanceConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{31}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RebalanceConsumerGroupRequest) GetGroupId() string {
@@ -2228,7 +2576,7 @@ type RebalanceConsumerGroupResponse struct {
 
 func (x *RebalanceConsumerGroupResponse) Reset() {
 	*x = RebalanceConsumerGroupResponse{}
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[32]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2240,7 +2588,7 @@ func (x *RebalanceConsumerGroupResponse) String() string {
 func (*RebalanceConsumerGroupResponse) ProtoMessage() {}
 
 func (x *RebalanceConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronosdb_cronos_db_proto_msgTypes[32]
+	mi := &file_cronosdb_cronos_db_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2253,7 +2601,7 @@ func (x *RebalanceConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*RebalanceConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{32}
+	return file_cronosdb_cronos_db_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RebalanceConsumerGroupResponse) GetSuccess() bool {
@@ -2302,17 +2650,46 @@ const file_cronosdb_cronos_db_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"a\n" +
 	"\x0ePublishRequest\x12&\n" +
 	"\x05event\x18\x01 \x01(\v2\x10.cronos_db.EventR\x05event\x12'\n" +
-	"\x0fallow_duplicate\x18\x02 \x01(\bR\x0eallowDuplicate\"\x9d\x01\n" +
+	"\x0fallow_duplicate\x18\x02 \x01(\bR\x0eallowDuplicate\"\xd0\x01\n" +
 	"\x0fPublishResponse\x12\x18\n" +
 	"\asuccess\x18\x01 \x01(\bR\asuccess\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x16\n" +
 	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12!\n" +
 	"\fpartition_id\x18\x04 \x01(\x05R\vpartitionId\x12\x1f\n" +
 	"\vschedule_ts\x18\x05 \x01(\x03R\n" +
-	"scheduleTs\"h\n" +
+	"scheduleTs\x12\x12\n" +
+	"\x04term\x18\x06 \x01(\x03R\x04term\x12\x1d\n" +
+	"\n" +
+	"error_code\x18\a \x01(\x05R\terrorCode\"\x94\x01\n" +
+	"\x0eEventReference\x12!\n" +
+	"\fpartition_id\x18\x01 \x01(\x05R\vpartitionId\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x12\n" +
+	"\x04term\x18\x03 \x01(\x03R\x04term\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x04 \x01(\tR\tmessageId\x12\x14\n" +
+	"\x05topic\x18\x05 \x01(\tR\x05topic\"L\n" +
+	"\x11EventStateRequest\x127\n" +
+	"\treference\x18\x01 \x01(\v2\x19.cronos_db.EventReferenceR\treference\"\xff\x01\n" +
+	"\x12EventStateResponse\x127\n" +
+	"\treference\x18\x01 \x01(\v2\x19.cronos_db.EventReferenceR\treference\x12%\n" +
+	"\x0ecurrent_offset\x18\x02 \x01(\x03R\rcurrentOffset\x12'\n" +
+	"\x0frevision_offset\x18\x03 \x01(\x03R\x0erevisionOffset\x12#\n" +
+	"\rrevision_term\x18\x04 \x01(\x03R\frevisionTerm\x12\x1f\n" +
+	"\vschedule_ts\x18\x05 \x01(\x03R\n" +
+	"scheduleTs\x12\x1a\n" +
+	"\bcanceled\x18\x06 \x01(\bR\bcanceled\"\xff\x01\n" +
+	"\x14EventMutationRequest\x127\n" +
+	"\treference\x18\x01 \x01(\v2\x19.cronos_db.EventReferenceR\treference\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\x128\n" +
+	"\x18expected_revision_offset\x18\x03 \x01(\x03R\x16expectedRevisionOffset\x124\n" +
+	"\x16expected_revision_term\x18\x04 \x01(\x03R\x14expectedRevisionTerm\x12\x1f\n" +
+	"\vschedule_ts\x18\x05 \x01(\x03R\n" +
+	"scheduleTs\"\x95\x01\n" +
 	"\x13PublishBatchRequest\x12(\n" +
 	"\x06events\x18\x01 \x03(\v2\x10.cronos_db.EventR\x06events\x12'\n" +
-	"\x0fallow_duplicate\x18\x02 \x01(\bR\x0eallowDuplicate\"\xfd\x01\n" +
+	"\x0fallow_duplicate\x18\x02 \x01(\bR\x0eallowDuplicate\x12+\n" +
+	"\x11return_references\x18\x03 \x01(\bR\x10returnReferences\"\xb8\x02\n" +
 	"\x14PublishBatchResponse\x12\x18\n" +
 	"\asuccess\x18\x01 \x01(\bR\asuccess\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12'\n" +
@@ -2322,7 +2699,10 @@ const file_cronosdb_cronos_db_proto_rawDesc = "" +
 	"errorCount\x12!\n" +
 	"\ffirst_offset\x18\x06 \x01(\x03R\vfirstOffset\x12\x1f\n" +
 	"\vlast_offset\x18\a \x01(\x03R\n" +
-	"lastOffset\"\xfe\x01\n" +
+	"lastOffset\x129\n" +
+	"\n" +
+	"references\x18\b \x03(\v2\x19.cronos_db.EventReferenceR\n" +
+	"references\"\xfe\x01\n" +
 	"\x10SubscribeRequest\x12%\n" +
 	"\x0econsumer_group\x18\x01 \x01(\tR\rconsumerGroup\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12!\n" +
@@ -2377,11 +2757,16 @@ const file_cronosdb_cronos_db_proto_rawDesc = "" +
 	"\rsegment_count\x18\a \x01(\x05R\fsegmentCount\x12(\n" +
 	"\x10disk_usage_bytes\x18\b \x01(\x03R\x0ediskUsageBytes\"-\n" +
 	"\x15ListPartitionsRequest\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\tR\x05topic\"R\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\"\x9e\x02\n" +
 	"\x16ListPartitionsResponse\x128\n" +
 	"\n" +
 	"partitions\x18\x01 \x03(\v2\x18.cronos_db.PartitionInfoR\n" +
-	"partitions\"8\n" +
+	"partitions\x12[\n" +
+	"\x0enode_addresses\x18\x02 \x03(\v24.cronos_db.ListPartitionsResponse.NodeAddressesEntryR\rnodeAddresses\x12+\n" +
+	"\x11discovery_version\x18\x03 \x01(\rR\x10discoveryVersion\x1a@\n" +
+	"\x12NodeAddressesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"8\n" +
 	"\x13GetWALStatusRequest\x12!\n" +
 	"\fpartition_id\x18\x01 \x01(\x05R\vpartitionId\"\xf2\x02\n" +
 	"\tWALStatus\x12!\n" +
@@ -2478,13 +2863,16 @@ const file_cronosdb_cronos_db_proto_rawDesc = "" +
 	"\x15partition_assignments\x18\x03 \x03(\v2C.cronos_db.RebalanceConsumerGroupResponse.PartitionAssignmentsEntryR\x14partitionAssignments\x1aG\n" +
 	"\x19PartitionAssignmentsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x05R\x05value:\x028\x012\xdc\x02\n" +
+	"\x05value\x18\x02 \x01(\x05R\x05value:\x028\x012\xcc\x04\n" +
 	"\fEventService\x12@\n" +
 	"\aPublish\x12\x19.cronos_db.PublishRequest\x1a\x1a.cronos_db.PublishResponse\x12O\n" +
 	"\fPublishBatch\x12\x1e.cronos_db.PublishBatchRequest\x1a\x1f.cronos_db.PublishBatchResponse\x12A\n" +
 	"\tSubscribe\x12\x1b.cronos_db.SubscribeRequest\x1a\x13.cronos_db.Delivery(\x010\x01\x128\n" +
 	"\x03Ack\x12\x15.cronos_db.AckRequest\x1a\x16.cronos_db.AckResponse(\x010\x01\x12<\n" +
-	"\x06Replay\x12\x18.cronos_db.ReplayRequest\x1a\x16.cronos_db.ReplayEvent0\x012\xb5\x04\n" +
+	"\x06Replay\x12\x18.cronos_db.ReplayRequest\x1a\x16.cronos_db.ReplayEvent0\x01\x12L\n" +
+	"\rGetEventState\x12\x1c.cronos_db.EventStateRequest\x1a\x1d.cronos_db.EventStateResponse\x12M\n" +
+	"\vCancelEvent\x12\x1f.cronos_db.EventMutationRequest\x1a\x1d.cronos_db.EventStateResponse\x12Q\n" +
+	"\x0fRescheduleEvent\x12\x1f.cronos_db.EventMutationRequest\x1a\x1d.cronos_db.EventStateResponse2\xb5\x04\n" +
 	"\x10PartitionService\x12H\n" +
 	"\fGetPartition\x12\x1e.cronos_db.GetPartitionRequest\x1a\x18.cronos_db.PartitionInfo\x12U\n" +
 	"\x0eListPartitions\x12 .cronos_db.ListPartitionsRequest\x1a!.cronos_db.ListPartitionsResponse\x12D\n" +
@@ -2511,95 +2899,111 @@ func file_cronosdb_cronos_db_proto_rawDescGZIP() []byte {
 	return file_cronosdb_cronos_db_proto_rawDescData
 }
 
-var file_cronosdb_cronos_db_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_cronosdb_cronos_db_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_cronosdb_cronos_db_proto_goTypes = []any{
 	(*Event)(nil),                          // 0: cronos_db.Event
 	(*PublishRequest)(nil),                 // 1: cronos_db.PublishRequest
 	(*PublishResponse)(nil),                // 2: cronos_db.PublishResponse
-	(*PublishBatchRequest)(nil),            // 3: cronos_db.PublishBatchRequest
-	(*PublishBatchResponse)(nil),           // 4: cronos_db.PublishBatchResponse
-	(*SubscribeRequest)(nil),               // 5: cronos_db.SubscribeRequest
-	(*Delivery)(nil),                       // 6: cronos_db.Delivery
-	(*AckRequest)(nil),                     // 7: cronos_db.AckRequest
-	(*AckResponse)(nil),                    // 8: cronos_db.AckResponse
-	(*ReplayRequest)(nil),                  // 9: cronos_db.ReplayRequest
-	(*ReplayEvent)(nil),                    // 10: cronos_db.ReplayEvent
-	(*GetPartitionRequest)(nil),            // 11: cronos_db.GetPartitionRequest
-	(*PartitionInfo)(nil),                  // 12: cronos_db.PartitionInfo
-	(*ListPartitionsRequest)(nil),          // 13: cronos_db.ListPartitionsRequest
-	(*ListPartitionsResponse)(nil),         // 14: cronos_db.ListPartitionsResponse
-	(*GetWALStatusRequest)(nil),            // 15: cronos_db.GetWALStatusRequest
-	(*WALStatus)(nil),                      // 16: cronos_db.WALStatus
-	(*GetSchedulerStatusRequest)(nil),      // 17: cronos_db.GetSchedulerStatusRequest
-	(*SchedulerStatus)(nil),                // 18: cronos_db.SchedulerStatus
-	(*CompactRequest)(nil),                 // 19: cronos_db.CompactRequest
-	(*CompactResponse)(nil),                // 20: cronos_db.CompactResponse
-	(*RetentionRequest)(nil),               // 21: cronos_db.RetentionRequest
-	(*RetentionResponse)(nil),              // 22: cronos_db.RetentionResponse
-	(*SplitPartitionRequest)(nil),          // 23: cronos_db.SplitPartitionRequest
-	(*SplitPartitionResponse)(nil),         // 24: cronos_db.SplitPartitionResponse
-	(*CreateConsumerGroupRequest)(nil),     // 25: cronos_db.CreateConsumerGroupRequest
-	(*CreateConsumerGroupResponse)(nil),    // 26: cronos_db.CreateConsumerGroupResponse
-	(*GetConsumerGroupRequest)(nil),        // 27: cronos_db.GetConsumerGroupRequest
-	(*ConsumerGroupMetadata)(nil),          // 28: cronos_db.ConsumerGroupMetadata
-	(*ListConsumerGroupsRequest)(nil),      // 29: cronos_db.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),     // 30: cronos_db.ListConsumerGroupsResponse
-	(*RebalanceConsumerGroupRequest)(nil),  // 31: cronos_db.RebalanceConsumerGroupRequest
-	(*RebalanceConsumerGroupResponse)(nil), // 32: cronos_db.RebalanceConsumerGroupResponse
-	nil,                                    // 33: cronos_db.Event.MetaEntry
-	nil,                                    // 34: cronos_db.ConsumerGroupMetadata.CommittedOffsetsEntry
-	nil,                                    // 35: cronos_db.ConsumerGroupMetadata.MemberOffsetsEntry
-	nil,                                    // 36: cronos_db.RebalanceConsumerGroupResponse.PartitionAssignmentsEntry
+	(*EventReference)(nil),                 // 3: cronos_db.EventReference
+	(*EventStateRequest)(nil),              // 4: cronos_db.EventStateRequest
+	(*EventStateResponse)(nil),             // 5: cronos_db.EventStateResponse
+	(*EventMutationRequest)(nil),           // 6: cronos_db.EventMutationRequest
+	(*PublishBatchRequest)(nil),            // 7: cronos_db.PublishBatchRequest
+	(*PublishBatchResponse)(nil),           // 8: cronos_db.PublishBatchResponse
+	(*SubscribeRequest)(nil),               // 9: cronos_db.SubscribeRequest
+	(*Delivery)(nil),                       // 10: cronos_db.Delivery
+	(*AckRequest)(nil),                     // 11: cronos_db.AckRequest
+	(*AckResponse)(nil),                    // 12: cronos_db.AckResponse
+	(*ReplayRequest)(nil),                  // 13: cronos_db.ReplayRequest
+	(*ReplayEvent)(nil),                    // 14: cronos_db.ReplayEvent
+	(*GetPartitionRequest)(nil),            // 15: cronos_db.GetPartitionRequest
+	(*PartitionInfo)(nil),                  // 16: cronos_db.PartitionInfo
+	(*ListPartitionsRequest)(nil),          // 17: cronos_db.ListPartitionsRequest
+	(*ListPartitionsResponse)(nil),         // 18: cronos_db.ListPartitionsResponse
+	(*GetWALStatusRequest)(nil),            // 19: cronos_db.GetWALStatusRequest
+	(*WALStatus)(nil),                      // 20: cronos_db.WALStatus
+	(*GetSchedulerStatusRequest)(nil),      // 21: cronos_db.GetSchedulerStatusRequest
+	(*SchedulerStatus)(nil),                // 22: cronos_db.SchedulerStatus
+	(*CompactRequest)(nil),                 // 23: cronos_db.CompactRequest
+	(*CompactResponse)(nil),                // 24: cronos_db.CompactResponse
+	(*RetentionRequest)(nil),               // 25: cronos_db.RetentionRequest
+	(*RetentionResponse)(nil),              // 26: cronos_db.RetentionResponse
+	(*SplitPartitionRequest)(nil),          // 27: cronos_db.SplitPartitionRequest
+	(*SplitPartitionResponse)(nil),         // 28: cronos_db.SplitPartitionResponse
+	(*CreateConsumerGroupRequest)(nil),     // 29: cronos_db.CreateConsumerGroupRequest
+	(*CreateConsumerGroupResponse)(nil),    // 30: cronos_db.CreateConsumerGroupResponse
+	(*GetConsumerGroupRequest)(nil),        // 31: cronos_db.GetConsumerGroupRequest
+	(*ConsumerGroupMetadata)(nil),          // 32: cronos_db.ConsumerGroupMetadata
+	(*ListConsumerGroupsRequest)(nil),      // 33: cronos_db.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),     // 34: cronos_db.ListConsumerGroupsResponse
+	(*RebalanceConsumerGroupRequest)(nil),  // 35: cronos_db.RebalanceConsumerGroupRequest
+	(*RebalanceConsumerGroupResponse)(nil), // 36: cronos_db.RebalanceConsumerGroupResponse
+	nil,                                    // 37: cronos_db.Event.MetaEntry
+	nil,                                    // 38: cronos_db.ListPartitionsResponse.NodeAddressesEntry
+	nil,                                    // 39: cronos_db.ConsumerGroupMetadata.CommittedOffsetsEntry
+	nil,                                    // 40: cronos_db.ConsumerGroupMetadata.MemberOffsetsEntry
+	nil,                                    // 41: cronos_db.RebalanceConsumerGroupResponse.PartitionAssignmentsEntry
 }
 var file_cronosdb_cronos_db_proto_depIdxs = []int32{
-	33, // 0: cronos_db.Event.meta:type_name -> cronos_db.Event.MetaEntry
+	37, // 0: cronos_db.Event.meta:type_name -> cronos_db.Event.MetaEntry
 	0,  // 1: cronos_db.PublishRequest.event:type_name -> cronos_db.Event
-	0,  // 2: cronos_db.PublishBatchRequest.events:type_name -> cronos_db.Event
-	0,  // 3: cronos_db.Delivery.event:type_name -> cronos_db.Event
-	0,  // 4: cronos_db.Delivery.batch:type_name -> cronos_db.Event
-	0,  // 5: cronos_db.ReplayEvent.event:type_name -> cronos_db.Event
-	12, // 6: cronos_db.ListPartitionsResponse.partitions:type_name -> cronos_db.PartitionInfo
-	34, // 7: cronos_db.ConsumerGroupMetadata.committed_offsets:type_name -> cronos_db.ConsumerGroupMetadata.CommittedOffsetsEntry
-	35, // 8: cronos_db.ConsumerGroupMetadata.member_offsets:type_name -> cronos_db.ConsumerGroupMetadata.MemberOffsetsEntry
-	28, // 9: cronos_db.ListConsumerGroupsResponse.groups:type_name -> cronos_db.ConsumerGroupMetadata
-	36, // 10: cronos_db.RebalanceConsumerGroupResponse.partition_assignments:type_name -> cronos_db.RebalanceConsumerGroupResponse.PartitionAssignmentsEntry
-	1,  // 11: cronos_db.EventService.Publish:input_type -> cronos_db.PublishRequest
-	3,  // 12: cronos_db.EventService.PublishBatch:input_type -> cronos_db.PublishBatchRequest
-	5,  // 13: cronos_db.EventService.Subscribe:input_type -> cronos_db.SubscribeRequest
-	7,  // 14: cronos_db.EventService.Ack:input_type -> cronos_db.AckRequest
-	9,  // 15: cronos_db.EventService.Replay:input_type -> cronos_db.ReplayRequest
-	11, // 16: cronos_db.PartitionService.GetPartition:input_type -> cronos_db.GetPartitionRequest
-	13, // 17: cronos_db.PartitionService.ListPartitions:input_type -> cronos_db.ListPartitionsRequest
-	15, // 18: cronos_db.PartitionService.GetWALStatus:input_type -> cronos_db.GetWALStatusRequest
-	17, // 19: cronos_db.PartitionService.GetSchedulerStatus:input_type -> cronos_db.GetSchedulerStatusRequest
-	19, // 20: cronos_db.PartitionService.Compact:input_type -> cronos_db.CompactRequest
-	21, // 21: cronos_db.PartitionService.RunRetention:input_type -> cronos_db.RetentionRequest
-	23, // 22: cronos_db.PartitionService.SplitPartition:input_type -> cronos_db.SplitPartitionRequest
-	25, // 23: cronos_db.ConsumerGroupService.CreateConsumerGroup:input_type -> cronos_db.CreateConsumerGroupRequest
-	27, // 24: cronos_db.ConsumerGroupService.GetConsumerGroup:input_type -> cronos_db.GetConsumerGroupRequest
-	29, // 25: cronos_db.ConsumerGroupService.ListConsumerGroups:input_type -> cronos_db.ListConsumerGroupsRequest
-	31, // 26: cronos_db.ConsumerGroupService.RebalanceConsumerGroup:input_type -> cronos_db.RebalanceConsumerGroupRequest
-	2,  // 27: cronos_db.EventService.Publish:output_type -> cronos_db.PublishResponse
-	4,  // 28: cronos_db.EventService.PublishBatch:output_type -> cronos_db.PublishBatchResponse
-	6,  // 29: cronos_db.EventService.Subscribe:output_type -> cronos_db.Delivery
-	8,  // 30: cronos_db.EventService.Ack:output_type -> cronos_db.AckResponse
-	10, // 31: cronos_db.EventService.Replay:output_type -> cronos_db.ReplayEvent
-	12, // 32: cronos_db.PartitionService.GetPartition:output_type -> cronos_db.PartitionInfo
-	14, // 33: cronos_db.PartitionService.ListPartitions:output_type -> cronos_db.ListPartitionsResponse
-	16, // 34: cronos_db.PartitionService.GetWALStatus:output_type -> cronos_db.WALStatus
-	18, // 35: cronos_db.PartitionService.GetSchedulerStatus:output_type -> cronos_db.SchedulerStatus
-	20, // 36: cronos_db.PartitionService.Compact:output_type -> cronos_db.CompactResponse
-	22, // 37: cronos_db.PartitionService.RunRetention:output_type -> cronos_db.RetentionResponse
-	24, // 38: cronos_db.PartitionService.SplitPartition:output_type -> cronos_db.SplitPartitionResponse
-	26, // 39: cronos_db.ConsumerGroupService.CreateConsumerGroup:output_type -> cronos_db.CreateConsumerGroupResponse
-	28, // 40: cronos_db.ConsumerGroupService.GetConsumerGroup:output_type -> cronos_db.ConsumerGroupMetadata
-	30, // 41: cronos_db.ConsumerGroupService.ListConsumerGroups:output_type -> cronos_db.ListConsumerGroupsResponse
-	32, // 42: cronos_db.ConsumerGroupService.RebalanceConsumerGroup:output_type -> cronos_db.RebalanceConsumerGroupResponse
-	27, // [27:43] is the sub-list for method output_type
-	11, // [11:27] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	3,  // 2: cronos_db.EventStateRequest.reference:type_name -> cronos_db.EventReference
+	3,  // 3: cronos_db.EventStateResponse.reference:type_name -> cronos_db.EventReference
+	3,  // 4: cronos_db.EventMutationRequest.reference:type_name -> cronos_db.EventReference
+	0,  // 5: cronos_db.PublishBatchRequest.events:type_name -> cronos_db.Event
+	3,  // 6: cronos_db.PublishBatchResponse.references:type_name -> cronos_db.EventReference
+	0,  // 7: cronos_db.Delivery.event:type_name -> cronos_db.Event
+	0,  // 8: cronos_db.Delivery.batch:type_name -> cronos_db.Event
+	0,  // 9: cronos_db.ReplayEvent.event:type_name -> cronos_db.Event
+	16, // 10: cronos_db.ListPartitionsResponse.partitions:type_name -> cronos_db.PartitionInfo
+	38, // 11: cronos_db.ListPartitionsResponse.node_addresses:type_name -> cronos_db.ListPartitionsResponse.NodeAddressesEntry
+	39, // 12: cronos_db.ConsumerGroupMetadata.committed_offsets:type_name -> cronos_db.ConsumerGroupMetadata.CommittedOffsetsEntry
+	40, // 13: cronos_db.ConsumerGroupMetadata.member_offsets:type_name -> cronos_db.ConsumerGroupMetadata.MemberOffsetsEntry
+	32, // 14: cronos_db.ListConsumerGroupsResponse.groups:type_name -> cronos_db.ConsumerGroupMetadata
+	41, // 15: cronos_db.RebalanceConsumerGroupResponse.partition_assignments:type_name -> cronos_db.RebalanceConsumerGroupResponse.PartitionAssignmentsEntry
+	1,  // 16: cronos_db.EventService.Publish:input_type -> cronos_db.PublishRequest
+	7,  // 17: cronos_db.EventService.PublishBatch:input_type -> cronos_db.PublishBatchRequest
+	9,  // 18: cronos_db.EventService.Subscribe:input_type -> cronos_db.SubscribeRequest
+	11, // 19: cronos_db.EventService.Ack:input_type -> cronos_db.AckRequest
+	13, // 20: cronos_db.EventService.Replay:input_type -> cronos_db.ReplayRequest
+	4,  // 21: cronos_db.EventService.GetEventState:input_type -> cronos_db.EventStateRequest
+	6,  // 22: cronos_db.EventService.CancelEvent:input_type -> cronos_db.EventMutationRequest
+	6,  // 23: cronos_db.EventService.RescheduleEvent:input_type -> cronos_db.EventMutationRequest
+	15, // 24: cronos_db.PartitionService.GetPartition:input_type -> cronos_db.GetPartitionRequest
+	17, // 25: cronos_db.PartitionService.ListPartitions:input_type -> cronos_db.ListPartitionsRequest
+	19, // 26: cronos_db.PartitionService.GetWALStatus:input_type -> cronos_db.GetWALStatusRequest
+	21, // 27: cronos_db.PartitionService.GetSchedulerStatus:input_type -> cronos_db.GetSchedulerStatusRequest
+	23, // 28: cronos_db.PartitionService.Compact:input_type -> cronos_db.CompactRequest
+	25, // 29: cronos_db.PartitionService.RunRetention:input_type -> cronos_db.RetentionRequest
+	27, // 30: cronos_db.PartitionService.SplitPartition:input_type -> cronos_db.SplitPartitionRequest
+	29, // 31: cronos_db.ConsumerGroupService.CreateConsumerGroup:input_type -> cronos_db.CreateConsumerGroupRequest
+	31, // 32: cronos_db.ConsumerGroupService.GetConsumerGroup:input_type -> cronos_db.GetConsumerGroupRequest
+	33, // 33: cronos_db.ConsumerGroupService.ListConsumerGroups:input_type -> cronos_db.ListConsumerGroupsRequest
+	35, // 34: cronos_db.ConsumerGroupService.RebalanceConsumerGroup:input_type -> cronos_db.RebalanceConsumerGroupRequest
+	2,  // 35: cronos_db.EventService.Publish:output_type -> cronos_db.PublishResponse
+	8,  // 36: cronos_db.EventService.PublishBatch:output_type -> cronos_db.PublishBatchResponse
+	10, // 37: cronos_db.EventService.Subscribe:output_type -> cronos_db.Delivery
+	12, // 38: cronos_db.EventService.Ack:output_type -> cronos_db.AckResponse
+	14, // 39: cronos_db.EventService.Replay:output_type -> cronos_db.ReplayEvent
+	5,  // 40: cronos_db.EventService.GetEventState:output_type -> cronos_db.EventStateResponse
+	5,  // 41: cronos_db.EventService.CancelEvent:output_type -> cronos_db.EventStateResponse
+	5,  // 42: cronos_db.EventService.RescheduleEvent:output_type -> cronos_db.EventStateResponse
+	16, // 43: cronos_db.PartitionService.GetPartition:output_type -> cronos_db.PartitionInfo
+	18, // 44: cronos_db.PartitionService.ListPartitions:output_type -> cronos_db.ListPartitionsResponse
+	20, // 45: cronos_db.PartitionService.GetWALStatus:output_type -> cronos_db.WALStatus
+	22, // 46: cronos_db.PartitionService.GetSchedulerStatus:output_type -> cronos_db.SchedulerStatus
+	24, // 47: cronos_db.PartitionService.Compact:output_type -> cronos_db.CompactResponse
+	26, // 48: cronos_db.PartitionService.RunRetention:output_type -> cronos_db.RetentionResponse
+	28, // 49: cronos_db.PartitionService.SplitPartition:output_type -> cronos_db.SplitPartitionResponse
+	30, // 50: cronos_db.ConsumerGroupService.CreateConsumerGroup:output_type -> cronos_db.CreateConsumerGroupResponse
+	32, // 51: cronos_db.ConsumerGroupService.GetConsumerGroup:output_type -> cronos_db.ConsumerGroupMetadata
+	34, // 52: cronos_db.ConsumerGroupService.ListConsumerGroups:output_type -> cronos_db.ListConsumerGroupsResponse
+	36, // 53: cronos_db.ConsumerGroupService.RebalanceConsumerGroup:output_type -> cronos_db.RebalanceConsumerGroupResponse
+	35, // [35:54] is the sub-list for method output_type
+	16, // [16:35] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_cronosdb_cronos_db_proto_init() }
@@ -2613,7 +3017,7 @@ func file_cronosdb_cronos_db_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronosdb_cronos_db_proto_rawDesc), len(file_cronosdb_cronos_db_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   37,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   3,
 		},

@@ -4,8 +4,12 @@
 // - protoc             (unknown)
 // source: cronosdb/cronos_db.proto
 
-// The gRPC API of CronosDB, as Almanac serves it. The package, service and field names, and the
+// The gRPC API of CronosDB 1.0, as Almanac serves it. The package, service and field names, and the
 // field numbers, are those that CronosDB's clients use. All times are in milliseconds since 1970.
+//
+// With the cluster setting cronos-partitions at N, a partition ID p below N stands for each
+// partition q of a topic with q mod N = p. Only an Event has the ID of its own partition.
+//
 // docs/developing/cronosdb-compatibility.md lists the differences in behaviour.
 
 package cronosdb
@@ -23,11 +27,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	EventService_Publish_FullMethodName      = "/cronos_db.EventService/Publish"
-	EventService_PublishBatch_FullMethodName = "/cronos_db.EventService/PublishBatch"
-	EventService_Subscribe_FullMethodName    = "/cronos_db.EventService/Subscribe"
-	EventService_Ack_FullMethodName          = "/cronos_db.EventService/Ack"
-	EventService_Replay_FullMethodName       = "/cronos_db.EventService/Replay"
+	EventService_Publish_FullMethodName         = "/cronos_db.EventService/Publish"
+	EventService_PublishBatch_FullMethodName    = "/cronos_db.EventService/PublishBatch"
+	EventService_Subscribe_FullMethodName       = "/cronos_db.EventService/Subscribe"
+	EventService_Ack_FullMethodName             = "/cronos_db.EventService/Ack"
+	EventService_Replay_FullMethodName          = "/cronos_db.EventService/Replay"
+	EventService_GetEventState_FullMethodName   = "/cronos_db.EventService/GetEventState"
+	EventService_CancelEvent_FullMethodName     = "/cronos_db.EventService/CancelEvent"
+	EventService_RescheduleEvent_FullMethodName = "/cronos_db.EventService/RescheduleEvent"
 )
 
 // EventServiceClient is the client API for EventService service.
@@ -46,6 +53,12 @@ type EventServiceClient interface {
 	Ack(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AckRequest, AckResponse], error)
 	// Replay sends the stored events of a time range or an offset range, in order of due time.
 	Replay(ctx context.Context, in *ReplayRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReplayEvent], error)
+	// GetEventState reports an event's due time and revision, and whether it was cancelled.
+	GetEventState(ctx context.Context, in *EventStateRequest, opts ...grpc.CallOption) (*EventStateResponse, error)
+	// CancelEvent deletes an event that is not due yet. It succeeds if that is already cancelled.
+	CancelEvent(ctx context.Context, in *EventMutationRequest, opts ...grpc.CallOption) (*EventStateResponse, error)
+	// RescheduleEvent moves an event that is not due yet. It succeeds if that already has the time.
+	RescheduleEvent(ctx context.Context, in *EventMutationRequest, opts ...grpc.CallOption) (*EventStateResponse, error)
 }
 
 type eventServiceClient struct {
@@ -121,6 +134,36 @@ func (c *eventServiceClient) Replay(ctx context.Context, in *ReplayRequest, opts
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type EventService_ReplayClient = grpc.ServerStreamingClient[ReplayEvent]
 
+func (c *eventServiceClient) GetEventState(ctx context.Context, in *EventStateRequest, opts ...grpc.CallOption) (*EventStateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EventStateResponse)
+	err := c.cc.Invoke(ctx, EventService_GetEventState_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *eventServiceClient) CancelEvent(ctx context.Context, in *EventMutationRequest, opts ...grpc.CallOption) (*EventStateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EventStateResponse)
+	err := c.cc.Invoke(ctx, EventService_CancelEvent_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *eventServiceClient) RescheduleEvent(ctx context.Context, in *EventMutationRequest, opts ...grpc.CallOption) (*EventStateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EventStateResponse)
+	err := c.cc.Invoke(ctx, EventService_RescheduleEvent_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // EventServiceServer is the server API for EventService service.
 // All implementations must embed UnimplementedEventServiceServer
 // for forward compatibility.
@@ -137,6 +180,12 @@ type EventServiceServer interface {
 	Ack(grpc.BidiStreamingServer[AckRequest, AckResponse]) error
 	// Replay sends the stored events of a time range or an offset range, in order of due time.
 	Replay(*ReplayRequest, grpc.ServerStreamingServer[ReplayEvent]) error
+	// GetEventState reports an event's due time and revision, and whether it was cancelled.
+	GetEventState(context.Context, *EventStateRequest) (*EventStateResponse, error)
+	// CancelEvent deletes an event that is not due yet. It succeeds if that is already cancelled.
+	CancelEvent(context.Context, *EventMutationRequest) (*EventStateResponse, error)
+	// RescheduleEvent moves an event that is not due yet. It succeeds if that already has the time.
+	RescheduleEvent(context.Context, *EventMutationRequest) (*EventStateResponse, error)
 	mustEmbedUnimplementedEventServiceServer()
 }
 
@@ -161,6 +210,15 @@ func (UnimplementedEventServiceServer) Ack(grpc.BidiStreamingServer[AckRequest, 
 }
 func (UnimplementedEventServiceServer) Replay(*ReplayRequest, grpc.ServerStreamingServer[ReplayEvent]) error {
 	return status.Error(codes.Unimplemented, "method Replay not implemented")
+}
+func (UnimplementedEventServiceServer) GetEventState(context.Context, *EventStateRequest) (*EventStateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetEventState not implemented")
+}
+func (UnimplementedEventServiceServer) CancelEvent(context.Context, *EventMutationRequest) (*EventStateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CancelEvent not implemented")
+}
+func (UnimplementedEventServiceServer) RescheduleEvent(context.Context, *EventMutationRequest) (*EventStateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RescheduleEvent not implemented")
 }
 func (UnimplementedEventServiceServer) mustEmbedUnimplementedEventServiceServer() {}
 func (UnimplementedEventServiceServer) testEmbeddedByValue()                      {}
@@ -244,6 +302,60 @@ func _EventService_Replay_Handler(srv interface{}, stream grpc.ServerStream) err
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type EventService_ReplayServer = grpc.ServerStreamingServer[ReplayEvent]
 
+func _EventService_GetEventState_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EventStateRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EventServiceServer).GetEventState(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: EventService_GetEventState_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EventServiceServer).GetEventState(ctx, req.(*EventStateRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _EventService_CancelEvent_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EventMutationRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EventServiceServer).CancelEvent(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: EventService_CancelEvent_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EventServiceServer).CancelEvent(ctx, req.(*EventMutationRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _EventService_RescheduleEvent_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EventMutationRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EventServiceServer).RescheduleEvent(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: EventService_RescheduleEvent_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EventServiceServer).RescheduleEvent(ctx, req.(*EventMutationRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // EventService_ServiceDesc is the grpc.ServiceDesc for EventService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -258,6 +370,18 @@ var EventService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PublishBatch",
 			Handler:    _EventService_PublishBatch_Handler,
+		},
+		{
+			MethodName: "GetEventState",
+			Handler:    _EventService_GetEventState_Handler,
+		},
+		{
+			MethodName: "CancelEvent",
+			Handler:    _EventService_CancelEvent_Handler,
+		},
+		{
+			MethodName: "RescheduleEvent",
+			Handler:    _EventService_RescheduleEvent_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -225,6 +225,7 @@ func (s *Server) routes() http.Handler {
 	mux.HandleFunc("GET /readyz", s.readyz)
 	mux.HandleFunc("GET /health", s.cronosHealth)
 	mux.HandleFunc("GET /health/deep", s.cronosDeepHealth)
+	mux.HandleFunc("GET /health/ready", s.cronosDeepHealth)
 	for path, profile := range map[string]http.HandlerFunc{
 		"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace,
 	} {

@@ -78,7 +78,7 @@ func (s *Server) readyz(w http.ResponseWriter, r *http.Request) {
 }
 
 // healthPaths are the checks that need no credentials.
-var healthPaths = []string{"/healthz", "/readyz", "/health", "/health/deep"}
+var healthPaths = []string{"/healthz", "/readyz", "/health", "/health/deep", "/health/ready"}
 
 // cronosHealth is healthz in CronosDB's format.
 func (s *Server) cronosHealth(w http.ResponseWriter, r *http.Request) {
@@ -99,7 +99,9 @@ func (s *Server) cronosDeepHealth(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}
 	// This fails only if the client has disconnected.
-	_ = json.NewEncoder(w).Encode(map[string]string{"status": status, "reason": strings.Join(reasons, "; ")})
+	_ = json.NewEncoder(w).Encode(map[string]any{
+		"status": status, "healthy": len(reasons) == 0, "reason": strings.Join(reasons, "; "),
+	})
 }
 
 // notReadyReasons returns one message for each reason why the node is not ready, or none if it is

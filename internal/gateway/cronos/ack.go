@@ -1,9 +1,11 @@
 package cronos
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -11,47 +13,32 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/api/cronosdb"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
-	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// deliveryID is the ID of a delivery over HTTP together with the names that belong to it, so that
-// any node can authorize and settle the delivery.
-type deliveryID struct{ id, topic, group string }
-
-// String joins the parts with slashes, which none of them can contain.
-func (d deliveryID) String() string { return d.id + "/" + d.topic + "/" + d.group }
-
-// parseDeliveryID also returns the offset of the event.
-func parseDeliveryID(text string) (d deliveryID, offset int64, err error) {
-	id, names, _ := strings.Cut(text, "/")
-	topic, group, _ := strings.Cut(names, "/")
-	parsed, err := apimsg.ParseDeliveryID(id)
-	if err != nil || catalogue.CheckName("topic", topic) != nil || catalogue.CheckName("group", group) != nil {
-		return d, 0, fault.New(fault.Invalid, "%.100q is not a valid delivery_id", text).
-			WithRemedy("send the delivery_id that came with the event, unchanged")
-	}
-	return deliveryID{id, topic, group}, int64(parsed.Position.Seq), nil
-}
-
 // ack is a request of an Ack stream, and its response.
 type ack struct {
 	deliveryID
-	offset   int64
 	nack     *string // the error text, if the request is a nack
 	response cronosdb.AckResponse
 }
 
-func (a *ack) update() *almanacv1.DeliveryUpdate {
-	if a.nack == nil {
-		return &almanacv1.DeliveryUpdate{Id: a.id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+// noCheckpoint is the committed offset of every response. A client saves any other value, and later
+// starts there. The lowest unfinished offset can belong to an event with any due time, so only a
+// scan of the partition could find it.
+const noCheckpoint = -1
+
+func (a *ack) update(id apimsg.DeliveryID) *almanacv1.DeliveryUpdate {
+	u := &almanacv1.DeliveryUpdate{Id: id.String(), Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+	if a.nack != nil {
+		u.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
+		u.Error = *a.nack
 	}
-	return &almanacv1.DeliveryUpdate{Id: a.id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, Error: *a.nack}
+	return u
 }
 
 // maxWaitingAcks limits the acks that a stream has received while it commits the previous ones.
@@ -61,7 +48,7 @@ const maxWaitingAcks = 512
 // one. Responses have no IDs, so they are sent in the order of the requests.
 func (s *eventServer) Ack(client cronosdb.EventService_AckServer) error {
 	return s.serveStream(client, func(ctx context.Context) error {
-		waiting := make(chan *ack, min(maxWaitingAcks, s.opts.Limits.BatchEvents-1))
+		waiting := make(chan *ack, maxWaitingAcks)
 		var ended error
 		go func() {
 			defer close(waiting)
@@ -104,7 +91,8 @@ func (s *eventServer) receiveAcks(ctx context.Context, client cronosdb.EventServ
 		// A subscriber that acks has not stalled, however full its buffers are.
 		admission.NoteProgress(ctx, time.Now())
 		a := &ack{}
-		if a.deliveryID, a.offset, err = parseDeliveryID(r.DeliveryId); err == nil {
+		a.response.CommittedOffset = noCheckpoint
+		if a.deliveryID, err = parseDeliveryID(r.DeliveryId); err == nil {
 			err = s.opts.Authorizer.Authorize(ctx, cronosdb.EventService_Ack_FullMethodName,
 				auth.Always(rbac.OnTopic(rbac.Subscribe, a.topic)), nil)
 		}
@@ -115,38 +103,56 @@ func (s *eventServer) receiveAcks(ctx context.Context, client cronosdb.EventServ
 		}
 		select {
 		case to <- a:
+			s.members.freeWindow(&a.deliveryID)
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 }
 
-// settle commits the valid acks with one request for each group, and fills in their responses.
+// settle commits the valid acks, and fills in their responses.
 func (s *eventServer) settle(ctx context.Context, batch []*ack) {
-	byGroup := make(map[deliveryID][]*ack)
+	byGroup := make(map[groupName][]*ack)
 	for _, a := range batch {
-		if names := (deliveryID{topic: a.topic, group: a.group}); a.response.Error == "" {
-			byGroup[names] = append(byGroup[names], a)
+		if a.response.Error == "" {
+			byGroup[a.groupName] = append(byGroup[a.groupName], a)
 		}
 	}
-	for names, acks := range byGroup {
-		r := &almanacv1.UpdateDeliveriesRequest{Topic: names.topic, Group: names.group}
+	for name, acks := range byGroup {
+		var updates []*almanacv1.DeliveryUpdate
 		for _, a := range acks {
-			r.Updates = append(r.Updates, a.update())
-		}
-		response, err := s.opts.UpdateDeliveries(ctx, r)
-		for i, a := range acks {
-			result := &almanacv1.Settled{}
-			if err != nil {
-				result.Error = &almanacv1.Error{Message: status.Convert(err).Message()}
-			} else {
-				result = response.Results[i]
+			for id := range a.all() {
+				updates = append(updates, a.update(id))
 			}
-			a.respond(result)
-			s.opts.Metrics.CountAck(a.topic, a.group,
-				&almanacv1.AckResult{Error: result.Error, Outcomes: []almanacv1.AckOutcome{result.Outcome}})
+		}
+		results := s.updateDeliveries(ctx, name, updates)
+		for _, a := range acks {
+			n := 1 + len(a.others)
+			a.respond(results[:n])
+			results = results[n:]
 		}
 	}
+}
+
+// updateDeliveries returns one result for each update.
+func (s *eventServer) updateDeliveries(
+	ctx context.Context, name groupName, updates []*almanacv1.DeliveryUpdate,
+) (results []*almanacv1.Settled) {
+	for some := range slices.Chunk(updates, s.opts.Limits.BatchEvents) {
+		response, err := s.opts.UpdateDeliveries(ctx,
+			&almanacv1.UpdateDeliveriesRequest{Topic: name.topic, Group: name.group, Updates: some})
+		if err != nil {
+			failed := &almanacv1.Settled{Error: &almanacv1.Error{Message: status.Convert(err).Message()}}
+			results = append(results, slices.Repeat([]*almanacv1.Settled{failed}, len(some))...)
+		} else {
+			results = append(results, response.Results...)
+		}
+	}
+	for _, result := range results {
+		s.opts.Metrics.CountAck(name.topic, name.group,
+			&almanacv1.AckResult{Error: result.Error, Outcomes: []almanacv1.AckOutcome{result.Outcome}})
+	}
+	return results
 }
 
 // ackFailures has the errors for the outcomes that leave an event unsettled.
@@ -157,12 +163,11 @@ var ackFailures = map[almanacv1.AckOutcome]string{
 	almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED:     "the delivery is outdated, so the event will be delivered again",
 }
 
-func (a *ack) respond(result *almanacv1.Settled) {
+// respond reports the first failure among the results of the request's events.
+func (a *ack) respond(results []*almanacv1.Settled) {
 	r := &a.response
-	if r.Error = ackFailures[result.Outcome]; result.Error != nil {
-		r.Error = result.Error.Message
+	for _, result := range results {
+		r.Error = cmp.Or(r.Error, result.Error.GetMessage(), ackFailures[result.Outcome])
 	}
-	if r.Success = r.Error == ""; r.Success && a.nack == nil {
-		r.CommittedOffset = a.offset + 1
-	}
+	r.Success = r.Error == ""
 }

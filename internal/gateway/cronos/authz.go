@@ -21,6 +21,9 @@ var Methods = auth.Methods{
 	cronosdb.EventService_Replay_FullMethodName: {
 		Rule: onOptionalTopic(rbac.Subscribe), Metering: auth.Counted, Stream: admission.PacedStream,
 	},
+	cronosdb.EventService_GetEventState_FullMethodName:   auth.Metered(referenceRule),
+	cronosdb.EventService_CancelEvent_FullMethodName:     auth.Metered(referenceRule),
+	cronosdb.EventService_RescheduleEvent_FullMethodName: auth.Metered(referenceRule),
 	// The handler authorizes each ack.
 	cronosdb.EventService_Ack_FullMethodName: auth.Unmetered(auth.Authenticated),
 
@@ -42,6 +45,14 @@ var Methods = auth.Methods{
 
 func publishRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	return onOptionalTopic(rbac.Publish)(ctx, request.(*cronosdb.PublishRequest).GetEvent())
+}
+
+func referenceRule(ctx context.Context, request any) ([]rbac.Grant, error) {
+	return onOptionalTopic(rbac.Publish)(ctx, request.(referenceRequest).GetReference())
+}
+
+type referenceRequest interface {
+	GetReference() *cronosdb.EventReference
 }
 
 type topicRequest interface{ GetTopic() string }

@@ -42,8 +42,8 @@ type Options struct {
 	Limits        Limits
 	// TimerResolution is the granularity of the node's timers for due events.
 	TimerResolution time.Duration
-	// NodeID, if set, is the name under which the node reports itself as every partition's leader.
-	NodeID string
+	// Level returns the cluster's feature level.
+	Level func() uint32
 }
 
 // Limits are the node's limits, which apply in addition to CronosDB's.
@@ -64,6 +64,8 @@ type Server struct {
 	opts     Options
 	events   *events.Gateway
 	layouts  layoutCache
+	settings settingsCache
+	members  members
 	stopping context.Context
 	stop     context.CancelFunc
 }
@@ -143,15 +145,21 @@ const (
 	idHeader = "cronos-message-id"
 )
 
+// splitID returns the message ID of a stored event, and its headers without idHeader.
+func splitID(e *timeline.Event) (id string, headers []timeline.Header) {
+	if last := len(e.Headers) - 1; e.MessageID == "" && last >= 0 && e.Headers[last].Name == idHeader {
+		return string(e.Headers[last].Value), e.Headers[:last]
+	}
+	return e.MessageID, e.Headers
+}
+
 // eventOf converts a stored event. The result shares the payload.
 func eventOf(topic string, p base.Partition, e *timeline.Event) *cronosdb.Event {
-	id, headers := e.MessageID, e.Headers
-	if last := len(headers) - 1; id == "" && last >= 0 && headers[last].Name == idHeader {
-		id, headers = string(headers[last].Value), headers[:last]
-	}
+	id, headers := splitID(e)
 	to := &cronosdb.Event{
 		MessageId: validText(id), ScheduleTs: e.Position.DueMS, Payload: e.Payload, Topic: topic,
 		CreatedTs: e.Revision.Millis(), Offset: int64(e.Position.Seq), PartitionId: int32(p),
+		Term: termOf(p, e.Position),
 	}
 	if len(headers) > 0 {
 		to.Meta = make(map[string]string, len(headers))

@@ -2,7 +2,6 @@ package cronos
 
 import (
 	"context"
-	"math"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -96,21 +95,37 @@ func (s *groupServer) find(
 }
 
 func (s *groupServer) metadata(ctx context.Context, topic, name string) (*cronosdb.ConsumerGroupMetadata, error) {
+	// The offsets come first, so that none covers an event which the later reads have missed.
+	next, err := s.events.NextSeqs(ctx, topic, nil)
+	if err != nil {
+		return nil, err
+	}
 	_, partitions, err := s.groups().Describe(ctx, topic, name)
 	if err != nil {
 		return nil, err
 	}
 	m := &cronosdb.ConsumerGroupMetadata{GroupId: name, Topic: topic, CommittedOffsets: map[int32]int64{}}
 	for i := range partitions {
-		id, cursor := int32(partitions[i].Partition), partitions[i].Group.Cursor
-		// A cursor with the highest sequence number stands for a time, and not for an event.
-		if m.Partitions = append(m.Partitions, id); cursor.DueMS != 0 && cursor.Seq != math.MaxUint64 {
-			m.CommittedOffsets[id] = int64(cursor.Seq) + 1
+		p, state := partitions[i].Partition, &partitions[i].Group
+		m.Partitions = append(m.Partitions, int32(p))
+		if next[p] == 0 || state.Retrying > 0 {
+			continue
+		}
+		// The cursor follows the due times, so lower offsets than its own can come after it.
+		lowest, known, err := s.events.LowestSeqAfter(ctx, topic, p, state.Cursor, maxFloorScan)
+		if err != nil {
+			return nil, err
+		}
+		if known {
+			m.CommittedOffsets[int32(p)] = int64(min(lowest, next[p]))
 		}
 	}
 	const bytesPerPartition = 32
 	return m, admission.Hold(ctx, bytesPerPartition*len(partitions))
 }
+
+// maxFloorScan limits the events that are read for the committed offset of one partition.
+const maxFloorScan = 10_000
 
 // findGroup searches all topics, because the group IDs of CronosDB do not belong to a topic.
 func (s *groupServer) findGroup(ctx context.Context, name string) (*cronosdb.ConsumerGroupMetadata, error) {

@@ -4,14 +4,12 @@ import (
 	"context"
 	"slices"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -23,102 +21,38 @@ type partitionServer struct {
 	cronosdb.UnsafePartitionServiceServer
 }
 
-// layout describes the live nodes.
-type layout struct {
-	names     []string // the client addresses, or only Options.NodeID if that is set
-	freeBytes uint64   // on the fullest disk
-}
-
-// layoutCache spares the placement service, because every publisher lists the partitions.
-type layoutCache struct {
-	mu      sync.Mutex
-	last    layout
-	expires time.Time
-}
-
-const (
-	layoutTTL     = time.Second
-	heartbeatWait = 10 * time.Second
-)
-
-func (s *Server) layout(ctx context.Context) (l layout, err error) {
-	c := &s.layouts
-	c.mu.Lock()
-	l, fresh := c.last, time.Now().Before(c.expires)
-	c.mu.Unlock()
-	if fresh {
-		return l, nil
-	}
-	// A placement service that has just started knows no live node until the first heartbeat.
-	for deadline := time.Now().Add(heartbeatWait); ; {
-		if l, err = s.readLayout(ctx); err != nil {
-			return l, err
-		}
-		if len(l.names) > 0 {
-			break
-		}
-		if time.Now().After(deadline) {
-			return l, fault.New(fault.Unavailable, "the nodes have not reported to the placement service yet")
-		}
-		select {
-		case <-ctx.Done():
-			return l, ctx.Err()
-		case <-time.After(heartbeatWait / 100):
-		}
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.last, c.expires = l, time.Now().Add(layoutTTL)
-	return l, nil
-}
-
-func (s *Server) readLayout(ctx context.Context) (l layout, err error) {
-	reply, err := s.opts.Placement(ctx, &wire.PlacementRequest{Reports: true})
-	if err != nil {
-		return l, err
-	}
-	for i := range reply.Reports {
-		if r := &reply.Reports[i]; r.Alive {
-			if free := r.Heartbeat.Capacity.DiskFree; len(l.names) == 0 || free < l.freeBytes {
-				l.freeBytes = free
-			}
-			l.names = append(l.names, r.Node.Address)
-		}
-	}
-	// A node does not know the names of the others, but it can serve all partitions itself.
-	if s.opts.NodeID != "" && len(l.names) > 0 {
-		l.names = []string{s.opts.NodeID}
-	}
-	return l, nil
-}
-
-// describe names the nodes in rotation, which spreads the clients. Any node serves any partition.
-func (l layout) describe(topic string, id int32) *cronosdb.PartitionInfo {
-	p := &cronosdb.PartitionInfo{PartitionId: id, Topic: topic}
-	for i := range min(3, len(l.names)) {
-		p.ReplicaIds = append(p.ReplicaIds, l.names[(int(id)+i)%len(l.names)])
-	}
-	p.LeaderId = p.ReplicaIds[0]
-	return p
-}
-
 // ListPartitions implements cronosdb.PartitionServiceServer.
 func (s *partitionServer) ListPartitions(
 	ctx context.Context, r *cronosdb.ListPartitionsRequest,
 ) (*cronosdb.ListPartitionsResponse, error) {
-	var topic catalogue.Topic
+	response, err := s.listPartitions(ctx, r.Topic)
+	return response, s.Status(ctx, err)
+}
+
+func (s *partitionServer) listPartitions(ctx context.Context, topic string) (*cronosdb.ListPartitionsResponse, error) {
 	l, err := s.layout(ctx)
-	if err == nil && r.Topic == "" {
-		topic.Partitions, err = s.defaultPartitions(ctx)
-	} else if err == nil {
-		topic, _, err = s.topicOrDefault(ctx, r.Topic)
+	if err != nil {
+		return nil, err
+	}
+	var v topicView
+	if topic == "" {
+		v.settings, err = s.readSettings(ctx)
+		v.Partitions = v.settings.partitions
+	} else {
+		v, err = s.viewTopic(ctx, topic)
+		l.topics = nil
 	}
 	if err != nil {
-		return nil, s.Status(ctx, err)
+		return nil, err
 	}
-	response := &cronosdb.ListPartitionsResponse{}
-	for id := range int32(topic.Partitions) {
-		response.Partitions = append(response.Partitions, l.describe(r.Topic, id))
+	if v.exists {
+		l.topics = []catalogue.Topic{v.Topic}
+	}
+	response := &cronosdb.ListPartitionsResponse{NodeAddresses: l.addresses, DiscoveryVersion: 1}
+	for id := range int32(v.Partitions) {
+		p := s.describePartition(ctx, &l, id)
+		p.Topic = topic
+		response.Partitions = append(response.Partitions, p)
 	}
 	return response, nil
 }
@@ -133,10 +67,10 @@ func (s *partitionServer) eachTopic(
 	}
 	topics = slices.DeleteFunc(topics, func(t catalogue.Topic) bool { return uint32(id) >= t.Partitions })
 	if len(topics) == 0 {
-		n, err := s.defaultPartitions(ctx)
-		if err == nil && uint32(id) >= n {
+		set, err := s.readSettings(ctx)
+		if err == nil && uint32(id) >= set.partitions {
 			err = fault.New(fault.NotFound, "partition %d does not exist, because the cluster setting %s is %d", id,
-				allocator.CronosPartitionsSetting, n)
+				allocator.CronosPartitionsSetting, set.partitions)
 		}
 		return err
 	}
@@ -211,7 +145,8 @@ func (s *partitionServer) GetPartition(
 	if err != nil {
 		return nil, err
 	}
-	p := status.describe("", r.PartitionId)
+	p := s.describePartition(ctx, &status.layout, r.PartitionId)
+	p.SegmentCount = 1 // Otherwise a client takes the last offset 0 to mean that the node has no data.
 	p.DiskUsageBytes, p.LastOffset, p.HighWatermark = int64(status.stored.Bytes), status.lastOffset, status.lastOffset
 	return p, nil
 }

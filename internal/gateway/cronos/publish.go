@@ -9,6 +9,7 @@ import (
 	"unicode/utf8"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -32,9 +33,13 @@ const (
 
 // Publish implements cronosdb.EventServiceServer.
 func (s *eventServer) Publish(ctx context.Context, r *cronosdb.PublishRequest) (*cronosdb.PublishResponse, error) {
+	set, err := s.recentSettings(ctx)
+	if err != nil {
+		return nil, s.Status(ctx, err)
+	}
 	results, err := s.publish(ctx, []*cronosdb.Event{r.Event}, r.AllowDuplicate)
 	if err = cmp.Or(err, results[0].Err); isRejection(err) {
-		return &cronosdb.PublishResponse{Error: describe(err)}, nil
+		return &cronosdb.PublishResponse{Error: describe(err), ErrorCode: int32(rejectionCode(err))}, nil
 	}
 	if mayBeStored(err) {
 		err = fault.Wrap(fault.UnknownOutcome, err, "the event may have been stored").
@@ -45,18 +50,35 @@ func (s *eventServer) Publish(ctx context.Context, r *cronosdb.PublishRequest) (
 	}
 	p := &results[0]
 	response := &cronosdb.PublishResponse{
-		Success: true, Offset: int64(p.Position.Seq), PartitionId: int32(p.Partition), ScheduleTs: p.Position.DueMS,
+		Success: true, ScheduleTs: p.Position.DueMS,
+		Offset: int64(p.Position.Seq), Term: termOf(p.Partition, p.Position),
+		// A client can send no request for a partition that it has not listed.
+		PartitionId: int32(uint32(p.Partition) % set.partitions),
 	}
 	if p.Outcome == timeline.OutcomeDuplicate {
 		response.Success, response.Error = false, "duplicate message_id"
+		response.ErrorCode = int32(codes.InvalidArgument)
 	}
 	return response, nil
+}
+
+// rejectionCode tells a client whether a rejected event can succeed later.
+func rejectionCode(err error) codes.Code {
+	switch fault.KindOf(err) {
+	case fault.RateLimited, fault.QuotaExceeded, fault.DiskFull:
+		return codes.ResourceExhausted
+	}
+	return codes.InvalidArgument
 }
 
 // PublishBatch implements cronosdb.EventServiceServer.
 func (s *eventServer) PublishBatch(
 	ctx context.Context, r *cronosdb.PublishBatchRequest,
 ) (*cronosdb.PublishBatchResponse, error) {
+	set, err := s.recentSettings(ctx)
+	if err != nil {
+		return nil, s.Status(ctx, err)
+	}
 	results, err := s.publish(ctx, r.Events, r.AllowDuplicate)
 	if isRejection(err) {
 		return &cronosdb.PublishBatchResponse{Error: describe(err), ErrorCount: int32(len(r.Events))}, nil
@@ -76,7 +98,7 @@ func (s *eventServer) PublishBatch(
 			if response.ErrorCount++; response.Error == "" {
 				response.Error = fmt.Sprintf("event %d: %s", i, describe(p.Err))
 			}
-			if !isRejection(p.Err) {
+			if !isRejection(p.Err) || fault.KindOf(p.Err) == fault.RateLimited {
 				temporary = p.Err
 			}
 		case p.Outcome == timeline.OutcomeDuplicate:
@@ -86,6 +108,9 @@ func (s *eventServer) PublishBatch(
 				response.FirstOffset = int64(p.Position.Seq)
 			}
 			response.LastOffset = int64(p.Position.Seq)
+			if r.ReturnReferences {
+				response.References = append(response.References, referenceOf(r.Events[i], p, set))
+			}
 		}
 	}
 	if temporary != nil && response.PublishedCount == 0 { // the client can simply retry
@@ -93,6 +118,16 @@ func (s *eventServer) PublishBatch(
 	}
 	response.Success = response.ErrorCount == 0
 	return response, nil
+}
+
+// referenceOf names the partition that the client has computed for the event, because the client
+// discards a reference with any other.
+func referenceOf(e *cronosdb.Event, p *events.Published, set settings) *cronosdb.EventReference {
+	routed := timeline.NewEvent{MessageID: e.MessageId, OrderingKey: []byte(e.Meta[partitionKey])}
+	return &cronosdb.EventReference{
+		Topic: e.Topic, MessageId: e.MessageId, Offset: int64(p.Position.Seq), Term: termOf(p.Partition, p.Position),
+		PartitionId: int32(events.PartitionOf(&routed, set.partitions, 0)),
+	}
 }
 
 func mayBeStored(err error) bool {
@@ -150,7 +185,7 @@ func (s *eventServer) publish(
 func (s *eventServer) divide(
 	list []*cronosdb.Event, allowDuplicate bool, results []events.Published,
 ) (batches []*topicBatch, err error) {
-	latest, size := s.opts.Now().Add(s.opts.Limits.MaxScheduleAhead).UnixMilli(), 0
+	latest, size := s.latestDueMS(), 0
 	var b *topicBatch
 	for i, e := range list {
 		event, err := s.newEvent(e, allowDuplicate, latest)
@@ -189,18 +224,17 @@ func (s *eventServer) newEvent(e *cronosdb.Event, allowDuplicate bool, latestMS 
 			to.OrderingKey = h.Value
 		}
 	}
-	switch maxBytes := min(maxPayloadBytes, s.opts.Limits.PayloadBytes); {
-	case e == nil:
+	if e == nil {
 		return to, fault.New(fault.Invalid, "event is required")
-	case e.MessageId == "" || utf8.RuneCountInString(e.MessageId) > maxIDCharacters:
-		return to, fault.New(fault.Invalid, "message_id must have 1 to %d characters", maxIDCharacters)
+	}
+	if err := cmp.Or(checkMessageID(e.MessageId), checkScheduleTs(e.ScheduleTs, latestMS)); err != nil {
+		return to, err
+	}
+	switch maxBytes := min(maxPayloadBytes, s.opts.Limits.PayloadBytes); {
 	case len(e.Payload) == 0 || len(e.Payload) > maxBytes:
 		return to, fault.New(fault.Invalid, "payload must have 1 to %d bytes, but has %d", maxBytes, len(e.Payload))
 	case metaBytes > maxBytes:
 		return to, fault.New(fault.Invalid, "meta must not have more than %d bytes, but has %d", maxBytes, metaBytes)
-	case e.ScheduleTs <= 0 || e.ScheduleTs > latestMS:
-		return to, fault.New(fault.Invalid, "schedule_ts must be between 1 and %d, but is %d", latestMS, e.ScheduleTs).
-			WithRemedy("use milliseconds since 1970")
 	}
 	if allowDuplicate {
 		to.MessageID, to.Headers = "", append(to.Headers, timeline.Header{Name: idHeader, Value: []byte(e.MessageId)})
@@ -209,6 +243,25 @@ func (s *eventServer) newEvent(e *cronosdb.Event, allowDuplicate bool, latestMS 
 		return to, err
 	}
 	return to, nil
+}
+
+func checkMessageID(id string) error {
+	if id == "" || utf8.RuneCountInString(id) > maxIDCharacters {
+		return fault.New(fault.Invalid, "message_id must have 1 to %d characters", maxIDCharacters)
+	}
+	return nil
+}
+
+func (s *Server) latestDueMS() int64 {
+	return s.opts.Now().Add(s.opts.Limits.MaxScheduleAhead).UnixMilli()
+}
+
+func checkScheduleTs(dueMS, latestMS int64) error {
+	if dueMS <= 0 || dueMS > latestMS {
+		return fault.New(fault.Invalid, "schedule_ts must be between 1 and %d, but is %d", latestMS, dueMS).
+			WithRemedy("use milliseconds since 1970")
+	}
+	return nil
 }
 
 // headersOf converts an event's metadata to headers, sorted by name.

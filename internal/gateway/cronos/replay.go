@@ -3,12 +3,13 @@ package cronos
 import (
 	"context"
 	"math"
+	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -18,8 +19,8 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 		if isProbe(r) {
 			return nil
 		}
-		partition, err := s.checkReplay(ctx, r)
-		if err != nil {
+		partitions, err := s.checkReplay(ctx, r)
+		if err != nil || len(partitions) == 0 {
 			return err
 		}
 		memory := s.opts.MemoryLimiter.Replays().Begin()
@@ -27,15 +28,23 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 		if err := memory.Hold(4 * timeline.MaxPageBytes); err != nil { // for one page of events
 			return err
 		}
-		return s.replay(ctx, r, partition, func(found []timeline.Listed, _ events.Mark) error {
+		var only *base.Partition
+		if len(partitions) == 1 {
+			only = &partitions[0]
+		}
+		return s.replay(ctx, r, only, func(found []timeline.Listed, _ events.Mark) error {
 			for i := range found {
-				// A client would act on the event, although its guard may turn out false. If it
-				// holds, a subscription delivers the event; see skip.covers.
-				if found[i].Undecided() {
+				_, selected := slices.BinarySearch(partitions, found[i].Partition)
+				// A client would act on an undecided event, although its guard may turn out false.
+				// If it holds, a subscription delivers the event; see skip.covers.
+				if !selected || found[i].Undecided() {
 					continue
 				}
 				e := eventOf(r.Topic, found[i].Partition, &found[i].Event)
 				if err := client.Send(&cronosdb.ReplayEvent{Event: e, ReplayOffset: e.Offset}); err != nil {
+					return err
+				}
+				if err := pause(ctx, r.Speed); err != nil {
 					return err
 				}
 			}
@@ -44,31 +53,50 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 	})
 }
 
+// These are CronosDB's rules for the speed of a replay.
+const (
+	pauseAtUnitSpeed = 10 * time.Millisecond
+	minSpeed         = 0.001
+)
+
+// pause waits after a replayed event. The speeds 0 and 1 both mean no pause.
+func pause(ctx context.Context, speed float64) error {
+	if speed == 0 || speed == 1 {
+		return nil
+	}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(time.Duration(float64(pauseAtUnitSpeed) / speed)):
+		return nil
+	}
+}
+
 // isProbe reports whether a request only tests that the method exists. CronosDB's Go client asks
 // for the first event of a partition that it has listed without a topic.
 func isProbe(r *cronosdb.ReplayRequest) bool {
 	return r.Topic == "" && r.Count == 1 && r.StartOffset == 0 && r.StartTs == 0 && r.EndTs == 0
 }
 
-// checkReplay validates a request, and returns its partition, or nil for all partitions.
-func (s *eventServer) checkReplay(ctx context.Context, r *cronosdb.ReplayRequest) (*base.Partition, error) {
+// checkReplay validates a request, and returns the partitions to replay.
+func (s *eventServer) checkReplay(ctx context.Context, r *cronosdb.ReplayRequest) ([]base.Partition, error) {
 	switch {
 	case r.StartTs < 0 || r.EndTs < 0 || r.Count < 0:
 		return nil, fault.New(fault.Invalid, "start_ts, end_ts and count must not be negative")
 	case r.EndTs != 0 && r.EndTs < r.StartTs:
 		return nil, fault.New(fault.Invalid, "end_ts must not be before start_ts")
-	case !(r.Speed >= 0) || math.IsInf(r.Speed, 0):
-		return nil, fault.New(fault.Invalid, "speed must be finite and not negative").
-			WithRemedy("use 1 for the original pace of the events, or 0 for full speed")
+	case r.Speed != 0 && (!(r.Speed >= minSpeed) || math.IsInf(r.Speed, 0)):
+		return nil, fault.New(fault.Invalid, "speed must be 0, or finite and at least %v", minSpeed).
+			WithRemedy("use 0 for no pauses")
 	}
-	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+	topic, err := s.viewTopic(ctx, r.Topic)
+	if err == nil {
+		err = topic.checkPartition(r.PartitionId)
+	}
+	if err != nil || !topic.exists { // CronosDB does not tell a missing topic from an empty one.
 		return nil, err
 	}
-	topic, err := s.events.Topic(ctx, r.Topic)
-	if err != nil {
-		return nil, err
-	}
-	return partitionOf(&topic, r.PartitionId)
+	return topic.partitionsOf(r.PartitionId), nil
 }
 
 // replay selects events either by due time or by offset. A time bound overrides start_offset and
@@ -76,7 +104,7 @@ func (s *eventServer) checkReplay(ctx context.Context, r *cronosdb.ReplayRequest
 func (s *eventServer) replay(
 	ctx context.Context, r *cronosdb.ReplayRequest, p *base.Partition, send func([]timeline.Listed, events.Mark) error,
 ) error {
-	stored := events.Stored{Partition: p, Speed: r.Speed}
+	stored := events.Stored{Partition: p}
 	if r.StartTs == 0 && r.EndTs == 0 {
 		if stored.FromSeq = uint64(max(r.StartOffset, 0)); r.Count > 0 {
 			stored.ToSeq = stored.FromSeq + uint64(r.Count)
@@ -90,5 +118,5 @@ func (s *eventServer) replay(
 		return s.events.ReplayStored(ctx, r.Topic, stored, send)
 	}
 	past := timeline.Filter{FromMS: stored.FromMS, ToMS: stored.ToMS}
-	return s.events.Replay(ctx, r.Topic, events.Mark{}, events.Replay{Filter: past, Partition: p, Speed: r.Speed}, send)
+	return s.events.Replay(ctx, r.Topic, events.Mark{}, events.Replay{Filter: past, Partition: p}, send)
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -28,19 +29,16 @@ type skip struct {
 	generation *uint64 // the group's first generation, which a reset replaces
 }
 
-// newSkip returns nil if a start offset skips nothing. That includes a subscription to several
+// newSkip returns nil if a start offset skips nothing. That includes a stream of several
 // partitions, because each has its own offsets. The caller must create the group afterwards, so
-// that events which are published to an existing group are never skipped.
+// that events which are published to a new group are never skipped.
 func (s *eventServer) newSkip(
-	ctx context.Context, t *catalogue.Topic, only *base.Partition, offset int64,
+	ctx context.Context, topic string, partitions []base.Partition, offset int64,
 ) (*skip, error) {
-	if offset <= 0 || only == nil && t.Partitions > 1 {
+	if offset <= 0 || len(partitions) != 1 {
 		return nil, nil
 	}
-	k := &skip{topic: t.Name}
-	if only != nil {
-		k.partition = *only
-	}
+	k := &skip{topic: topic, partition: partitions[0]}
 	next, err := s.events.NextSeqs(ctx, k.topic, &k.partition)
 	if err != nil {
 		return nil, err
@@ -51,8 +49,31 @@ func (s *eventServer) newSkip(
 	return k, nil
 }
 
+// applySkip returns the skip with its time limit, or nil if it does not apply to the group.
+func (s *eventServer) applySkip(ctx context.Context, k *skip, group *catalogue.Group, created bool) (*skip, error) {
+	if k == nil {
+		return nil, nil
+	}
+	// The client repeats its offset whenever it reconnects. Once the topic has grown that far, an
+	// offset from a longer topic would skip events that were published after the first connection.
+	if k.beyondEnd && group.TrustsOffsets {
+		var err error
+		*group, err = events.Groups{Gateway: s.events}.Alter(ctx, k.topic, group.Name, func(g *catalogue.Group) error {
+			g.TrustsOffsets = false
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	if !created && !group.TrustsOffsets {
+		return nil, nil
+	}
+	return k, s.limitSkip(ctx, k)
+}
+
 // limitSkip sets untilMS to the due time of the event before the start offset, but not later than
-// now. It scans the partition, so the caller uses it only for a new group.
+// now. It scans the partition up to that event.
 func (s *eventServer) limitSkip(ctx context.Context, k *skip) error {
 	now, err := s.opts.Timestamp(ctx)
 	if k.untilMS = now.Millis(); err != nil || k.beyondEnd {

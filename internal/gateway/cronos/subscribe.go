@@ -5,9 +5,10 @@ import (
 	"context"
 	"errors"
 	"io"
-	"math"
+	"time"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -20,8 +21,10 @@ import (
 const (
 	defaultWindow = 1000
 	maxWindow     = 10_000
-	// latestOffset starts a new group after the events that are already due.
-	latestOffset = -1
+	// groupOffset is the start offset that continues at the group's own position.
+	groupOffset = -1
+	// idleInterval is how often a stream without partitions checks its topic.
+	idleInterval = time.Second
 )
 
 // member is one call of Subscribe.
@@ -29,7 +32,10 @@ type member struct {
 	*subscription.Subscription
 	server *Server
 	client cronosdb.EventService_SubscribeServer
-	skip   *skip // nil unless the stream has created its group at a positive offset
+	name   groupName
+	number uint64 // see members
+	skip   *skip  // nil unless the start offset skips events
+	packs  bool   // see settings.batches
 }
 
 // Subscribe implements cronosdb.EventServiceServer. It reads only the first request, so deliveries
@@ -40,16 +46,47 @@ func (s *eventServer) Subscribe(client cronosdb.EventService_SubscribeServer) er
 		if err != nil {
 			return err
 		}
-		sub, err := s.subscribe(ctx, r)
+		topic, err := s.ensureTopic(ctx, r.Topic, r.PartitionId)
+		if err != nil {
+			return err
+		}
+		partitions := topic.partitionsOf(r.PartitionId)
+		if len(partitions) == 0 {
+			return s.idle(ctx, client, &topic.Topic)
+		}
+		sub, err := s.subscribe(ctx, r, &topic, partitions)
 		if err != nil {
 			return err
 		}
 		defer sub.Close()
-		for sub.client = client; err == nil; {
+		sub.client = client
+		s.members.add(sub)
+		defer s.members.remove(sub)
+		err = client.SendHeader(nil) // tells the client that it has joined
+		for err == nil {
 			err = sub.deliver(ctx)
 		}
 		return err
 	})
+}
+
+// idle serves a stream for which the topic has no partition. It ends when the topic is deleted,
+// because a new topic of that name may have more partitions.
+func (s *Server) idle(ctx context.Context, client cronosdb.EventService_SubscribeServer, t *catalogue.Topic) error {
+	if err := client.SendHeader(nil); err != nil {
+		return err
+	}
+	for ticks := time.Tick(idleInterval); ; {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-ticks:
+		}
+		now, err := s.events.Topic(ctx, t.Name)
+		if fault.KindOf(err) == fault.NotFound || (err == nil && now.ID != t.ID) {
+			return fault.New(fault.NotFound, "topic %q was deleted", t.Name)
+		}
+	}
 }
 
 func receiveFirst(
@@ -74,40 +111,33 @@ func receiveFirst(
 			return nil, err
 		case r.MaxBufferSize < 0:
 			return nil, fault.New(fault.Invalid, "max_buffer_size must not be negative")
-		case r.StartOffset < latestOffset:
+		case r.StartOffset < groupOffset:
 			return nil, fault.New(fault.Invalid, "start_offset must not be below -1")
 		}
 		return r, catalogue.CheckName("group", r.ConsumerGroup)
 	}
 }
 
-func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeRequest) (*member, error) {
-	topic, err := s.ensureTopic(ctx, r.Topic, r.PartitionId)
+func (s *eventServer) subscribe(
+	ctx context.Context, r *cronosdb.SubscribeRequest, topic *topicView, partitions []base.Partition,
+) (*member, error) {
+	skip, err := s.newSkip(ctx, topic.Name, partitions, r.StartOffset)
 	if err != nil {
 		return nil, err
 	}
-	start := timeline.Start{Rule: timeline.StartEarliest}
-	if r.StartOffset == latestOffset {
-		start.Rule = timeline.StartLatest
-	}
-	scope := subscription.Scope{Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow)}
-	scope.Partition, _ = partitionOf(&topic, r.PartitionId) // ensureTopic has checked it
-	skip, err := s.newSkip(ctx, &topic, scope.Partition, r.StartOffset)
+	group, created, err := s.events.EnsureGroup(ctx, &topic.Topic, r.ConsumerGroup,
+		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
 	if err != nil {
 		return nil, err
 	}
-	group, created, err := s.events.EnsureGroup(ctx, &topic, r.ConsumerGroup, events.NewGroup{Start: start})
-	if err != nil {
+	sub := &member{server: s.Server, name: groupName{topic.Name, group.Name}, packs: topic.settings.batches}
+	if sub.skip, err = s.applySkip(ctx, skip, &group, created); err != nil {
 		return nil, err
 	}
-	sub := &member{server: s.Server}
-	if created && skip != nil {
-		if err := s.limitSkip(ctx, skip); err != nil {
-			return nil, err
-		}
-		sub.skip = skip
+	scope := subscription.Scope{
+		Partitions: partitions, Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow),
 	}
-	if sub.Subscription, err = s.events.Join(ctx, topic, group, scope); err != nil {
+	if sub.Subscription, err = s.events.Join(ctx, topic.Topic, group, scope); err != nil {
 		return nil, err
 	}
 	sub.Grant(scope.Window)
@@ -121,24 +151,25 @@ func (s *member) deliver(ctx context.Context) error {
 	if err != nil || len(batch) == 0 {
 		return err
 	}
-	topic, group := s.Topic().Name, s.Group()
+	group := s.Group()
 	var skipped []timeline.SettleBatch
 	sent := batch[:0]
-	for _, d := range batch {
-		if s.skip != nil && s.skip.covers(&d) {
-			skipped = addAck(skipped, &group, &d)
-		} else if err := s.client.Send(&cronosdb.Delivery{
-			Event:      eventOf(topic, d.Partition.Partition, &d.Event),
-			DeliveryId: deliveryID{apimsg.IDOf(&d, group.ID).String(), topic, group.Name}.String(),
-			Attempt:    int32(d.Attempt), AckTimeoutMs: int32(min(d.DeadlineMS, math.MaxInt32)),
-		}); err != nil {
-			return err
+	for rest := batch; len(rest) > 0; {
+		n := 1
+		if s.skips(&rest[0]) {
+			skipped = addAck(skipped, &group, &rest[0])
 		} else {
-			sent = append(sent, d)
+			message := s.nextMessage(group.ID, rest)
+			if err := s.client.Send(message); err != nil {
+				return err
+			}
+			n = max(1, len(message.Batch))
+			sent = append(sent, rest[:n]...)
 		}
-		s.Taken(1) // starts the ack deadline
+		s.Taken(n) // starts the ack deadlines
+		rest = rest[n:]
 	}
-	s.server.opts.Metrics.CountDelivered(topic, group.Name, apimsg.Deliveries(sent).GetDeliveries())
+	s.server.opts.Metrics.CountDelivered(s.name.topic, group.Name, apimsg.Deliveries(sent).GetDeliveries())
 	if len(skipped) > 0 {
 		// If this fails, the events return after their ack deadline, and are skipped again.
 		_, _ = s.server.events.Settle(ctx, skipped)
@@ -146,6 +177,8 @@ func (s *member) deliver(ctx context.Context) error {
 	s.Grant(len(batch))
 	return nil
 }
+
+func (s *member) skips(d *wire.Delivery) bool { return s.skip != nil && s.skip.covers(d) }
 
 // addAck adds the ack of a delivery to a list of batches.
 func addAck(list []timeline.SettleBatch, group *catalogue.Group, d *wire.Delivery) []timeline.SettleBatch {

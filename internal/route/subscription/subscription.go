@@ -56,7 +56,7 @@ const (
 // Scope restricts a subscription. The zero value does not.
 type Scope struct {
 	Identity
-	Partition *base.Partition // nil means all; it must exist
+	Partitions []base.Partition // nil means all; they must be sorted, and exist
 	// Window, if not 0, limits the deliveries that are neither acked nor failed, whichever node
 	// receives the acks. It is divided among the ranges, and each gets at least one.
 	Window int

@@ -11,6 +11,8 @@ import (
 
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -107,7 +109,7 @@ func TestCronosReplaySelectsByTimeOrByOffset(t *testing.T) {
 			t.Errorf("%v: got %q, want %q", test.r, got, test.want)
 		}
 	}
-	for _, r := range []*cronosdb.ReplayRequest{{Speed: -1}, {Count: -1}, {PartitionId: 1}, {StartTs: 2, EndTs: 1}} {
+	for _, r := range []*cronosdb.ReplayRequest{{Speed: -1}, {Speed: 0.0009}, {Count: -1}, {PartitionId: 1}, {StartTs: 2, EndTs: 1}} {
 		r.Topic = "t"
 		_, err := c.replay(r)
 		wantCode(t, r.String(), err, codes.InvalidArgument)
@@ -226,21 +228,71 @@ func TestCronosLastOffsetIsTheEndOfEveryTopic(t *testing.T) {
 	}
 }
 
-func TestCronosNodeIDNamesEveryLeader(t *testing.T) {
-	t.Parallel()
-	o := testOptions(t.TempDir())
-	if o.CronosNodeID = "node\n1"; o.Validate() == nil {
-		t.Error("a name with a line break is valid")
+func TestCronosDefaultStartOffsetDeliversEarlierEvents(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a", "b")
+	c.wantFromOffset("g", -1, "a", "b")
+}
+
+func TestCronosStartOffsetAppliesToAnExistingGroup(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a", "b", "c")
+	c.group(nil)
+	c.wantFromOffset("g", 2, "c")
+}
+
+func TestCronosStartOffsetSparesAGroupFromBeforeLevel10(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a", "b", "c")
+	c.group(nil)
+	_, err := events.Groups{Gateway: memberOf(c.node).events}.Alter(c.ctx, "t", "g", func(g *catalogue.Group) error {
+		g.TrustsOffsets = false
+		return nil
+	})
+	c.check(err)
+	c.wantFromOffset("g", 2, "a", "b", "c")
+}
+
+// The client has sought the end of a longer topic, and repeats that offset when it reconnects.
+func TestCronosStartOffsetBeyondTheEndSkipsNothingLater(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("old")
+	whole := c.ctx
+	var disconnect context.CancelFunc
+	c.ctx, disconnect = context.WithCancel(whole)
+	c.join(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: 3})
+	c.ctx = whole
+	poll.True(t, "the skipped event", func() bool { return c.committedOffsets()[0] == 1 })
+	disconnect()
+	c.publishAll("a", "b", "c")
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: 3})
+	if got := c.receiveIDs(next, 3); got != "a b c" {
+		t.Errorf("got %s", got)
 	}
-	o.CronosNodeID = "node1"
-	c := newCronosClient(t, start(t, o))
-	list, err := c.ListPartitions(c.ctx, &cronosdb.ListPartitionsRequest{})
+}
+
+func (c *cronosClient) committedOffsets() map[int32]int64 {
+	c.Helper()
+	g, err := c.GetConsumerGroup(c.ctx, &cronosdb.GetConsumerGroupRequest{GroupId: "g"})
 	c.check(err)
-	one, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
-	c.check(err)
-	for _, p := range []*cronosdb.PartitionInfo{list.Partitions[0], one} {
-		if p.LeaderId != "node1" || fmt.Sprint(p.ReplicaIds) != "[node1]" {
-			t.Error(p)
+	return g.CommittedOffsets
+}
+
+func TestCronosCommittedOffsetsCoverNoUnfinishedEvent(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a")
+	c.publishAt("reminder", time.Now().Add(time.Hour))
+	c.publishAll("b", "c")
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"})
+	a, b, last := c.wantDelivery(next, "a"), c.wantDelivery(next, "b"), c.wantDelivery(next, "c")
+	for _, step := range []struct {
+		d       *cronosdb.Delivery
+		success bool
+		want    string
+	}{{b, true, "map[0:0]"}, {a, true, "map[0:1]"}, {last, false, "map[]"}} {
+		r := c.ack(&cronosdb.AckRequest{DeliveryId: step.d.DeliveryId, Success: step.success})[0]
+		if got := fmt.Sprint(c.committedOffsets()); !r.Success || r.CommittedOffset != -1 || got != step.want {
+			t.Errorf("after %s: got %v and %s, want %s", step.d.Event.MessageId, r, got, step.want)
 		}
 	}
 }

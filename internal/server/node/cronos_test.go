@@ -49,13 +49,18 @@ func newCronosClient(t *testing.T, n *Node) *cronosClient {
 func startCronos(t *testing.T, partitions string) *cronosClient {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
+	awaitLevel(t, n)
 	c := newCronosClient(t, n)
 	if partitions != "" {
-		_, err := almanacv1.NewClusterClient(c.own.Conn()).
-			Set(c.ctx, &almanacv1.SetRequest{Name: "cronos-partitions", Value: partitions})
-		c.check(err)
+		c.set("cronos-partitions", partitions)
 	}
 	return c
+}
+
+func (c *cronosClient) set(name, value string) {
+	c.Helper()
+	_, err := almanacv1.NewClusterClient(c.own.Conn()).Set(c.ctx, &almanacv1.SetRequest{Name: name, Value: value})
+	c.check(err)
 }
 
 func (c *cronosClient) check(err error) {
@@ -186,7 +191,8 @@ func TestCronosPublishRejectsInvalidEvents(t *testing.T) {
 	} {
 		e := cronosEvent("never", "x")
 		change(e)
-		if r := c.publish(e, false); r.Success || !strings.Contains(r.Error, want) {
+		if r := c.publish(e, false); r.Success || !strings.Contains(r.Error, want) ||
+			r.ErrorCode != int32(codes.InvalidArgument) {
 			t.Errorf("got %v, want %q", r, want)
 		}
 		if len(e.Payload) < 10 {
@@ -205,7 +211,7 @@ func TestCronosPublishRejectsInvalidEvents(t *testing.T) {
 	if c.check(err); !r.Success || r.DuplicateCount != 2 {
 		t.Error(r)
 	}
-	_, err = c.replay(&cronosdb.ReplayRequest{Topic: "never"})
+	_, err = almanacv1.NewEventsClient(c.own.Conn()).DeleteTopic(c.ctx, &almanacv1.DeleteTopicRequest{Name: "never"})
 	wantCode(t, "the topic of the invalid events", err, codes.NotFound)
 }
 
@@ -267,23 +273,10 @@ func TestCronosStartOffsetSkipsOnlyDueEvents(t *testing.T) {
 	r := &cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: offsets[2]}
 	next := c.subscribe(r)
 	c.wantDelivery(next, "c")
-	latest := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "latest", Topic: "t", StartOffset: -1})
-	poll.Until(t, 10*time.Second, "the group", func(ctx context.Context) error {
-		_, err := c.GetConsumerGroup(ctx, &cronosdb.GetConsumerGroupRequest{GroupId: "latest"})
-		return err
-	})
 	if time.Now().UnixMilli() < soon.ScheduleTs { // or else this machine was too slow to see the event pending
-		c.wantDelivery(latest, "soon")
-		c.publishAll("last") // so that a skipped event does not leave the test waiting
+		c.publishAt("last", time.UnixMilli(soon.ScheduleTs)) // so that a skipped event does not leave the test waiting
 		c.wantDelivery(next, "soon")
 	}
-
-	created, err := c.CreateConsumerGroup(c.ctx, &cronosdb.CreateConsumerGroupRequest{GroupId: "old", Topic: "t"})
-	if c.check(err); !created.Success {
-		t.Fatal(created)
-	}
-	r.ConsumerGroup = "old"
-	c.wantDelivery(c.subscribe(r), "first")
 }
 
 // withoutRepeats omits the deliveries that a new leader repeats, because a cluster may move a
@@ -313,7 +306,7 @@ func TestCronosWindowCountsAcksOfAnyNode(t *testing.T) {
 	t.Parallel()
 	nodes, own := chained(t)
 	c, other := newCronosClient(t, nodes[0]), newCronosClient(t, nodes[1])
-	offsets := c.publishAll("a", "b", "c", "d")
+	c.publishAll("a", "b", "c", "d")
 	elections := countElections(nodes, func(d *base.RangeDescriptor) bool { return d.Topic != 0 })
 	next := withoutRepeats(elections,
 		c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", MaxBufferSize: 2}))
@@ -338,7 +331,7 @@ func TestCronosWindowCountsAcksOfAnyNode(t *testing.T) {
 	got := other.ack(&cronosdb.AckRequest{DeliveryId: "nonsense", Success: true},
 		&cronosdb.AckRequest{DeliveryId: id + "/other/g", Success: true},
 		&cronosdb.AckRequest{DeliveryId: a.DeliveryId, Success: true, NextOffset: 99})
-	if got[0].Success || got[1].Success || !got[2].Success || got[2].CommittedOffset != offsets[0]+1 {
+	if got[0].Success || got[1].Success || !got[2].Success || got[2].CommittedOffset != -1 {
 		t.Fatal(got)
 	}
 	third := c.wantDelivery(next, "c")
@@ -375,7 +368,7 @@ func TestCronosAdministrationReportsCounterparts(t *testing.T) {
 			}
 		}
 	}
-	want("disk_usage_bytes:")(c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{}))
+	want("segment_count:1 disk_usage_bytes:")(c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{}))
 	want("NotFound")(c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{PartitionId: 1}))
 	want("NotFound")(c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{PartitionId: -1}))
 	want("index_entries:3 ")(c.GetWALStatus(c.ctx, &cronosdb.GetWALStatusRequest{}))
@@ -389,7 +382,16 @@ func TestCronosAdministrationReportsCounterparts(t *testing.T) {
 	want(`group_id:"g"`)(c.ListConsumerGroups(c.ctx, &cronosdb.ListConsumerGroupsRequest{}))
 	want("already")(c.CreateConsumerGroup(c.ctx, &cronosdb.CreateConsumerGroupRequest{GroupId: "g", Topic: "t"}))
 	want("success:true")(c.RebalanceConsumerGroup(c.ctx, &cronosdb.RebalanceConsumerGroupRequest{GroupId: "g"}))
-	for path, body := range map[string]string{"/health": "OK", "/health/deep": `{"reason":"","status":"healthy"}` + "\n"} {
+	for method, part := range map[string]string{
+		"/cronos_db_admin.AdminService/GetSchema": "no schemas", "/cronos_db.TransactionService/BeginTransaction": "does not serve",
+		"/other.Service/Call": "unknown method",
+	} {
+		err := c.own.Conn().Invoke(c.ctx, method, &cronosdb.Event{}, &cronosdb.Event{})
+		wantCode(t, method, err, codes.Unimplemented)
+		want(part)(nil, err)
+	}
+	const healthy = `{"healthy":true,"reason":"","status":"healthy"}` + "\n"
+	for path, body := range map[string]string{"/health": "OK", "/health/deep": healthy, "/health/ready": healthy} {
 		w := httptest.NewRecorder()
 		if c.node.admin.Handler().ServeHTTP(w, httptest.NewRequest("GET", path, nil)); w.Body.String() != body {
 			t.Errorf("%s: %s", path, w.Body)
@@ -444,6 +446,9 @@ func callCronos(ctx context.Context, conn *grpc.ClientConn, m protoreflect.Metho
 	}
 	if f := m.Input().Fields().ByName("event"); f != nil {
 		r.Set(f, protoreflect.ValueOfMessage(cronosEvent("mail", "b").ProtoReflect()))
+	}
+	if f := m.Input().Fields().ByName("reference"); f != nil {
+		r.Set(f, protoreflect.ValueOfMessage((&cronosdb.EventReference{Topic: "mail"}).ProtoReflect()))
 	}
 	if f := m.Input().Fields().ByName("events"); f != nil {
 		r.Mutable(f).List().Append(protoreflect.ValueOfMessage(cronosEvent("mail", "b").ProtoReflect()))

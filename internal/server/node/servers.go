@@ -5,6 +5,7 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -46,8 +47,9 @@ type servers struct {
 func newServers(m *member) *servers {
 	n := m.node
 	o, l := &n.opts, &n.opts.Limits
+	unserved := []grpc.ServerOption{grpc.UnknownServiceHandler(cronos.RejectUnserved)}
 	s := &servers{
-		client:  grpc.NewServer(append(clientServerOptions(), n.admin.ServerOptions()...)...),
+		client:  grpc.NewServer(slices.Concat(clientServerOptions(), n.admin.ServerOptions(), unserved)...),
 		peer:    grpc.NewServer(peerServerOptions(n.Address())...),
 		health:  n.admin.Checks(),
 		watches: m.watches,
@@ -131,7 +133,7 @@ func newServers(m *member) *servers {
 		Events: m.events, Placement: m.router.CallPlacement, Timestamp: m.router.FreshTimestamp,
 		UpdateDeliveries: s.gateway.UpdateDeliveries, Status: s.gateway.Status,
 		Authorizer: m.authorizer, MemoryLimiter: limiter,
-		Now: m.clock.wall, Metrics: n.admin, TimerResolution: o.TimerResolution, NodeID: o.CronosNodeID,
+		Now: m.clock.wall, Metrics: n.admin, TimerResolution: o.TimerResolution, Level: m.store.Level,
 		Limits: cronos.Limits{
 			PayloadBytes: limits.PayloadBytes, BatchBytes: limits.RequestBytes, BatchEvents: limits.PublishEvents,
 			MaxScheduleAhead: limits.MaxScheduleAhead,

@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/client"
@@ -57,6 +59,33 @@ func TestCronosExamplesWorkWithGrpcurl(t *testing.T) {
 			t.Fatal("the subscriber ended without the event")
 		}
 	}
+}
+
+// passCronosEvent publishes and receives an event through one connection, and acks it through another.
+func passCronosEvent(ctx context.Context, receiver, acker grpc.ClientConnInterface) (*cronosdb.AckResponse, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	events := cronosdb.NewEventServiceClient(receiver)
+	e := &cronosdb.Event{MessageId: "a", ScheduleTs: 1, Payload: []byte("p"), Topic: "cronos"}
+	if _, err := events.Publish(ctx, &cronosdb.PublishRequest{Event: e, AllowDuplicate: true}); err != nil {
+		return nil, err
+	}
+	deliveries, subscribeErr := events.Subscribe(ctx)
+	acks, err := cronosdb.NewEventServiceClient(acker).Ack(ctx)
+	if err := errors.Join(subscribeErr, err); err != nil {
+		return nil, err
+	}
+	_ = deliveries.Send(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: e.Topic}) // Recv reports the error
+	d, err := deliveries.Recv()
+	if err != nil {
+		return nil, err
+	}
+	_ = acks.Send(&cronosdb.AckRequest{DeliveryId: d.DeliveryId, Success: true})
+	response, err := acks.Recv()
+	if err == nil && !response.Success {
+		err = errors.New(response.Error)
+	}
+	return response, err
 }
 
 // One node serves the subscriber, another the acks, and the third leads the topic until it is killed.

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/api/cronosdb"
@@ -85,8 +86,14 @@ func (u *upgrading) useChangedFeatures() {
 	} {
 		u.mustRun(strings.Fields(command)...)
 	}
-	for _, n := range u.Nodes {
+	for i, n := range u.Nodes {
 		conn := u.NewClient(client.Options{Endpoints: []string{n.Address}}).Conn()
+		next := u.NewClient(client.Options{Endpoints: []string{u.Nodes[(i+1)%len(u.Nodes)].Address}}).Conn()
+		for _, acker := range []grpc.ClientConnInterface{conn, next} {
+			retried(u.t, "an ack through CronosDB's API", func(ctx context.Context) (*cronosdb.AckResponse, error) {
+				return passCronosEvent(ctx, conn, acker)
+			})
+		}
 		retried(u.t, "the last offset", func(ctx context.Context) (*cronosdb.PartitionInfo, error) {
 			return cronosdb.NewPartitionServiceClient(conn).GetPartition(ctx, &cronosdb.GetPartitionRequest{})
 		})
@@ -326,6 +333,7 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	gated := [][]string{
 		{"restore", newer, "--topic", "t=from-a-new-cluster", "--no-throttle"},
 		{"dlq", "redrive", "other", "--group", "snoozed", "--blocking"},
+		{"cluster", "set", "cronos-send-batches", "on"},
 	}
 	u.wantFailure(run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", newer), "format 6")
 	u.startLoad()
