@@ -92,11 +92,20 @@ func (d *Dispatcher) Pump(
 			}
 			opts.BatchEvents = min(opts.BatchEvents, permits)
 		}
+		// Events that are picked before the confirmation must be read again, one by one.
+		if l.backlogged && !confirmed {
+			confirmed = confirm()
+			if !confirmed {
+				return false, nil
+			}
+		}
+		l.backlogged = false
 		picked, err := l.pick(r, clockMS, nowMS, opts)
 		if err != nil {
 			return false, err
 		}
 		if len(picked) == 0 {
+			l.backlogged = false // Reading past blocked events needs no confirmation.
 			l.setAsideBacklog()
 			// None of the events read so far can be delivered yet, but later events may be ready.
 			more = more || l.ready(nowMS)

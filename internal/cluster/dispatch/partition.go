@@ -23,6 +23,7 @@ type partitionDispatcher struct {
 	// the group might have finished with some unread events, so reads must check for stored acks
 	skipMarks     bool
 	more          bool  // there may be due events that have not been read yet
+	backlogged    bool  // the last read has left due events unread
 	nextMS        int64 // lower bound on the due time of all unread events, in Unix milliseconds
 	busy          bool  // l is in Dispatcher.busy
 	retriesUnread bool  // the retry list has not been read yet, because memory was low

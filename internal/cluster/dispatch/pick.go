@@ -153,7 +153,7 @@ func (l *partitionDispatcher) pickNew(
 		read := 0
 		l.nextMS = 0
 		var fresh []timeline.Event
-		_, err := timeline.ScanDue(r, l.partition, from, clockMS, n, maxBytes, func(ev timeline.Event) bool {
+		unread, err := timeline.ScanDue(r, l.partition, from, clockMS, n, maxBytes, func(ev timeline.Event) bool {
 			read++
 			if ev.Position.DueMS > nowMS {
 				l.nextMS = ev.Position.DueMS
@@ -168,6 +168,7 @@ func (l *partitionDispatcher) pickNew(
 		if err != nil {
 			return nil, err
 		}
+		l.backlogged = unread && l.nextMS == 0
 		if l.skipMarks {
 			fresh, err = l.unsettled(r, from, fresh)
 			if err != nil {
