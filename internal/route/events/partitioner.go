@@ -73,8 +73,7 @@ func (g *Gateway) keylessPartition(
 
 // chosen returns this node's current sticky partition for a topic. Events without an ordering key
 // or message ID go to that partition. Requests that arrive close together thus get the same
-// partition, and can share a log command. The node prefers a partition that it leads, which saves a
-// network hop.
+// partition, and can share a log command.
 func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clock.Mono) base.Partition {
 	g.choices.mu.Lock()
 	defer g.choices.mu.Unlock()
@@ -95,16 +94,16 @@ func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clo
 	return c.partition
 }
 
-// chooseAmong is how many random partitions Gateway.choose tries while it looks for one that this
-// node leads. The search usually succeeds, unless the node leads very few of the partitions.
-const chooseAmong = 16
+// maxPartitionProbes limits the search for a partition whose leader is responsive.
+const maxPartitionProbes = 16
 
-// choose returns a random partition of the topic. It prefers partitions that this node leads.
+// choose returns a random partition of the topic, if possible one whose leader is responsive. It
+// must not prefer this node's partitions, because all publishes may arrive through one node.
 func (g *Gateway) choose(t *catalogue.Topic) (p base.Partition) {
-	for range chooseAmong {
+	for range maxPartitionProbes {
 		p = base.Partition(rand.N(t.Partitions))
 		rt, ok := g.router.CachedRoute(keys.Partition(base.PartitionID{Topic: t.ID, Partition: p}))
-		if ok && g.router.Leader(rt) == g.store.Node() {
+		if !ok || !g.store.Silent(g.router.Leader(rt)) {
 			break
 		}
 	}

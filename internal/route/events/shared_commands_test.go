@@ -334,16 +334,18 @@ func TestChoiceOfPartition(t *testing.T) {
 		t.Errorf("%v and %v of 8 partitions", byBytes, byTime)
 	}
 
-	// Of the partitions that are led here, each has its turn.
+	// The partitions that this node leads get no more than the others.
 	at := func(p base.Partition) string { return string(keys.Partition(base.PartitionID{Topic: 1, Partition: p})) }
 	g.router.Remember(desc(5, at(0), at(4), 2, 9))
 	g.router.Remember(desc(6, at(4), at(8), 9, 2))
 	here := make(map[base.Partition]int)
-	for range 400 {
+	for range 4000 {
 		hand.Advance(choiceTTL)
 		here[choose()]++
 	}
-	if here[4]+here[5]+here[6]+here[7] < 390 || min(here[4], here[5], here[6], here[7]) < 50 {
-		t.Errorf("of 4 partitions led here and 4 led elsewhere: %v", here)
+	for p := range base.Partition(8) {
+		if here[p] < 350 {
+			t.Errorf("of 4 partitions led here and 4 led elsewhere: %v", here)
+		}
 	}
 }
