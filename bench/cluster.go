@@ -26,6 +26,7 @@ const (
 	deadCollector system = "Almanac, unresponsive collector"
 	withAccess    system = "Almanac, access control"
 	withLimits    system = "Almanac, limits not reached"
+	moreMemory    system = "Almanac, 1 GiB of memory"
 	oneNode       system = "Almanac, 1 node"
 	fiveNodes     system = "Almanac, 5 nodes"
 	hundredNodes  system = "Almanac, 100 nodes"
@@ -151,6 +152,8 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		c.size = 5
 	case hundredNodes:
 		c.size = 100
+	case moreMemory:
+		c.args = []string{"--memory", "1GiB"}
 	case byGRPC:
 		c.args = []string{"--peer-transport", "grpc"}
 	case byHTTP:

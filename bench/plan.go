@@ -145,7 +145,7 @@ func (ph phase) systems() []system {
 	for _, s := range []system{
 		etcd, nats, river, oneCronosDB, cronosDB, external,
 		byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits,
-		oneNode, fiveNodes, hundredNodes, earlier, almanac,
+		moreMemory, oneNode, fiveNodes, hundredNodes, earlier, almanac,
 	} {
 		if len(ph.of(s)) > 0 {
 			list = append(list, s)

@@ -253,7 +253,9 @@ func (p *plan) pressure() {
 func (p *plan) idleRanges() {
 	const many, beside = scaleRanges, 600
 	ph := phase{name: "idle", once: true}
-	ours := ph.add(idleMeasure(many, "raft"))
+	idle := idleMeasure(many, "raft")
+	idle.system = moreMemory // Placement would refuse this many topics on smaller nodes.
+	ours := ph.add(idle)
 	title := thousands(many) + " idle ranges: "
 	p.row("idle", title+"CPU of each node, as a share of a core", share, ours.as("cpu"), ref{}, atMost(0.05))
 	p.row("idle", title+"memory of the largest node, above an empty node", memory, ours.as("memory"), ref{},

@@ -52,9 +52,8 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	}
 	wire.Change(&k.SplitBytes, req.SplitBytes)
 	wire.Change(&k.QuotaBytes, req.Quota)
-	t.addOwner(r, &wire.PlacementReply{Keyspace: &k},
+	return t.addOwner(r, k.Name, &wire.PlacementReply{Keyspace: &k},
 		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)), ranges, &c)
-	return nil
 }
 
 // alterKeyspace changes the policy of a keyspace. The placement service later adjusts the

@@ -65,7 +65,8 @@ func (t *planner) plan() {
 	t.sizes.growTopics(pass.Growing())
 	t.histories.raise(pass)
 	t.merges.plan(pass)
-	t.operators.shed(pass.Shed())
+	t.operators.recordMoves(pass.Shed(), "moving a replica to an emptier disk")
+	t.operators.recordMoves(pass.Gather(), "moving a range to the node of the system range")
 	t.scheduleAt(pass.NextTimeout())
 }
 

@@ -108,8 +108,8 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 				"`almanac cluster set balance off`")
 }
 
-// shed records the moves that relieve full disks.
-func (t *operators) shed(moves []catalogue.Move) {
+// recordMoves stores moves that the planner has decided on, and logs the message for each.
+func (t *operators) recordMoves(moves []catalogue.Move, message string) {
 	if len(moves) == 0 {
 		return
 	}
@@ -118,7 +118,7 @@ func (t *operators) shed(moves []catalogue.Move) {
 		for _, m := range moves {
 			if cat := t.view.Catalogue; cat.Moves.Get(catalogue.MoveKey(m.Range)) == nil &&
 				cat.MergeOf(m.Range) == nil {
-				t.opts.Logger.Info("moving a replica off a full disk", "range", m.Range, "from", m.From, "to", m.To)
+				t.opts.Logger.Info(message, "range", m.Range, "from", m.From, "to", m.To)
 				ops = append(ops, put(catalogue.MoveKey(m.Range), catalogue.MoveTable.Encode(&m)))
 			}
 		}

@@ -2,11 +2,14 @@ package placement
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
@@ -20,10 +23,20 @@ type owners struct {
 
 // addOwner writes a new topic or keyspace to the catalogue, together with its ranges and the
 // updated ID counters. It responds to the request once all the ranges have leaders, or when that
-// wait times out.
+// wait times out. It returns an error if the nodes lack the memory for those ranges.
 func (t *owners) addOwner(
-	r *request, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor, c *catalogue.Counters,
-) {
+	r *request, name string, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor,
+	c *catalogue.Counters,
+) error {
+	share := allocator.ShareForNew
+	if strings.HasSuffix(name, catalogue.InterimSuffix) {
+		share = allocator.ShareForBegun
+	}
+	if err := t.view.CheckMemory(ranges, share); err != nil {
+		f := fault.As(err)
+		f.Text = fmt.Sprintf("cannot create %q, because %s", name, f.Text)
+		return f
+	}
 	t.view.Bind(ranges)
 	ops := []mvcc.Op{putCounters(c), record}
 	for _, d := range ranges {
@@ -42,6 +55,7 @@ func (t *owners) addOwner(
 			r.respond(reply, nil)
 		})
 	})
+	return nil
 }
 
 // nameCacheTimeout limits a wait during the deletion of a keyspace. The deletion waits until nodes

@@ -42,9 +42,8 @@ func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
 	}
 	c.Topic++
 	ranges := allocator.Replicating(topic.Protocol, hosts.Ranges(&topic, &c))
-	t.addOwner(r, &wire.PlacementReply{Topic: &topic},
+	return t.addOwner(r, topic.Name, &wire.PlacementReply{Topic: &topic},
 		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)), ranges, &c)
-	return nil
 }
 
 // alterTopic changes the policy of a topic. The allocator adjusts the topic's ranges to the new

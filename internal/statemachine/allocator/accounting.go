@@ -31,7 +31,10 @@ const (
 )
 
 // tally counts the replicas that the catalogue assigns to one node.
-type tally struct{ replicas, learners, heads, tails int }
+type tally struct {
+	replicas, learners, heads, tails int
+	memory                           int64 // see ReplicaMemory
+}
 
 // NewView returns an empty View for a new leader of the placement service. The argument `since` is
 // when that leader's term began. The argument `deadAfter` is how long a node can stay silent before
@@ -90,9 +93,11 @@ func (v *View) tally(d *base.RangeDescriptor, by int) {
 	}
 	v.tallyOwner(d, by)
 	head, tail := d.Ends()
+	memory := int64(by) * memoryOf(d)
 	for _, r := range d.Replicas {
 		t := v.tallies[r.Node]
 		t.replicas += by
+		t.memory += memory
 		if r.Role == base.RoleLearner {
 			t.learners += by
 		}

@@ -82,8 +82,9 @@ type Node struct {
 	needsReview map[base.RangeID]bool // ranges whose state on the node may differ from the catalogue
 
 	overloadedSince clock.Mono // 0 unless its load is far above the average
-	shedding        bool       // replicas are leaving its disk, because that was nearly full
+	pressure        pressure   // why replicas should leave its disk
 	shedAt          clock.Mono // when more of them may leave
+	refillAt        clock.Mono // see refillDelay
 }
 
 // Capacity describes a node's hardware resources. Disk and memory sizes are in bytes.

@@ -103,7 +103,7 @@ func (p *Pass) targetsIn(x area) *targets {
 	}
 	found := &targets{lowestFor: make(map[*ownerTally]*host)}
 	for _, h := range p.spares {
-		if !h.crowded && h.at.In(x.in) && slices.Contains(h.around, x.at) {
+		if !h.heavy && h.at.In(x.in) && slices.Contains(h.around, x.at) {
 			found.hosts = append(found.hosts, h)
 		}
 	}
@@ -181,6 +181,9 @@ func (p *Pass) balanceMove(d visitedRange, hosts []*host) (from, to *host) {
 				continue
 			}
 			for _, s := range slices.Compact([]*host{nearby.emptiest(t), nearby.lowest}) {
+				if replicaGap(t, h, s).exceeds(tolerated) && !p.staysEven(s, d.Range) {
+					s = cmp.Or(p.emptiestWithRoom(nearby, d), s)
+				}
 				g := replicaGap(t, h, s)
 				if g.exceeds(tolerated) && g.widerThan(widest) && p.mayReplace(d.RangeDescriptor, hosts, h, s) {
 					from = h
@@ -193,9 +196,25 @@ func (p *Pass) balanceMove(d visitedRange, hosts []*host) (from, to *host) {
 	return from, to
 }
 
+// emptiestWithRoom returns the emptiest target that can take a replica of a range, or nil. A small
+// disk always has the fewest replicas, and would otherwise hide the moves between the larger ones.
+func (p *Pass) emptiestWithRoom(x *targets, d visitedRange) (best *host) {
+	if p.roomSearches == maxSearchesPerPass {
+		return nil
+	}
+	p.roomSearches++
+	for _, h := range x.hosts {
+		emptier := best == nil || h.emptierThan(best, d.siblings)
+		if emptier && p.accepts(h, d.RangeDescriptor) && p.staysEven(h, d.Range) {
+			best = h
+		}
+	}
+	return best
+}
+
 // mayReplace reports whether balancing may move a replica of a range whose voters are on `hosts`.
 func (p *Pass) mayReplace(d *base.RangeDescriptor, hosts []*host, from, to *host) bool {
-	return nearTo(to, hosts, from) <= nearTo(from, hosts, from) && p.accepts(to, d) && p.fits(to, d.Range)
+	return nearTo(to, hosts, from) <= nearTo(from, hosts, from) && p.accepts(to, d) && p.staysEven(to, d.Range)
 }
 
 // voterToReplace picks the voter that a new learner should replace. The learner is on the node

@@ -174,9 +174,12 @@ func (p *Pass) spare(d *base.RangeDescriptor, among []*host) (best *host) {
 		if !p.accepts(h, d) || p.missingRoom(h, d.Range) > 0 {
 			continue
 		}
-		// The score is doubled, so that the penalty for crowding a disk only breaks ties.
-		n := 2 * nearTo(h, others, nil)
+		// The score is tripled, so that the penalties for filling a disk only break ties.
+		n := 3 * nearTo(h, others, nil)
 		if !p.fits(h, d.Range) {
+			n++
+		}
+		if !p.staysEven(h, d.Range) {
 			n++
 		}
 		evener := best != nil && n == least && h.emptierThan(best, t)
@@ -189,8 +192,8 @@ func (p *Pass) spare(d *base.RangeDescriptor, among []*host) (best *host) {
 }
 
 // maxSearchesPerPass limits the work of one planning pass. Improving a range's failure-domain
-// diversity requires a search over all nodes. One pass runs that search for at most this many
-// ranges, and leaves the rest to later passes.
+// diversity requires a search over all nodes, and so does balancing if the emptiest node has no
+// room. One pass runs at most this many searches of each kind, and leaves the rest to later passes.
 const maxSearchesPerPass = 256
 
 // diversityMove picks the replica move that spreads the range best across failure domains. It

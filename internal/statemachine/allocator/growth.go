@@ -114,6 +114,9 @@ func (p *Pass) growth(topic *catalogue.Topic) (Growth, bool) {
 	if changing || leader.SpanEpoch != widest.SpanEpoch || leader.Restoring {
 		return Growth{}, false
 	}
+	if p.CheckMemoryToSplit(widest, ShareForNew) != nil {
+		return Growth{}, false
+	}
 	middle := keys.Partition(base.PartitionID{Topic: topic.ID, Partition: start + base.Partition(width/2)})
 	return Growth{Large{widest, leader.node, leader.Bytes}, middle}, true
 }

@@ -52,6 +52,11 @@ func TestActiveTopicGrowsWithItsCluster(t *testing.T) {
 		"dead node":      {topic: wide, change: func(s *simulated) { s.down[7] = true }, want: all[:3]},
 		"no scan":        {topic: wide, pause: 15, change: func(s *simulated) { s.scanLimit = 0 }, want: all},
 		"split-load 0":   {topic: wide, change: func(s *simulated) { s.SplitLoad = 0 }},
+		"no memory": {topic: wide, change: func(s *simulated) {
+			for _, n := range s.Nodes {
+				n.Capacity.MemoryLimit = 1000
+			}
+		}},
 		"restore": {topic: wide, change: func(s *simulated) {
 			s.alter(10, func(r *Replica) { r.Restoring = true })
 		}},

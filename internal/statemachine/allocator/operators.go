@@ -102,8 +102,11 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 
 // moveReason returns the reason shown for a move that has a record in the catalogue.
 func (v *View) moveReason(move catalogue.Move) string {
-	if n := v.Nodes[move.From]; n != nil && n.shedding {
+	if n := v.Nodes[move.From]; n != nil && n.pressure != noPressure {
 		return fmt.Sprintf("the disk of node %d is %d %% full", move.From, n.Capacity.UsedPercent())
+	}
+	if d := v.Catalogue.Range(move.Range); d != nil && len(d.Replicas) == 1 && v.strayed(d, v.home()) {
+		return fmt.Sprintf("a cluster of two nodes keeps its ranges with the system range, on node %d", move.To)
 	}
 	return requestReason(move)
 }

@@ -29,13 +29,15 @@ type Pass struct {
 	// stayingNodes is the number of nodes that are not being decommissioned or replaced.
 	stayingNodes int
 	limit        uint64            // see useLimit
+	bounds       diskBounds        // see View.diskBounds
 	spares       []*host           // nodes that can accept another replica now
 	usable       []*host           // like spares, but including the nodes that are busy with new replicas
 	chainsWait   bool              // no further chain gets a new member in this pass
 	targets      map[area]*targets // caches the results of targetsIn
 
-	minNearness map[replicaShape]int64 // caches the results of bestNearness
-	searched    int                    // number of ranges for which diversityMove has searched all nodes
+	minNearness  map[replicaShape]int64 // caches the results of bestNearness
+	searched     int                    // number of ranges for which diversityMove has searched all nodes
+	roomSearches int                    // number of searches of emptiestWithRoom
 
 	oracle    *host // the node that leads the system range; nil if unknown
 	transfers int   // leadership transfers that were requested and have not completed
@@ -83,7 +85,9 @@ type host struct {
 	distrusted  bool             // its disk is or was slow, so it gets leaders only at a user's request
 	blocked     bool             // see DiskHealth.Blocked
 	crowded     bool             // its disk is crowded, and another node has room
+	heavy       bool             // it is crowded, or its disk is too far above the mean to take more
 	incoming    int64            // bytes of the replicas that are moving to it
+	promised    int64            // bytes of the moves to it that have not started
 	replicas    int
 	arriving    int // number of replicas on this node that are still catching up
 	newChains   int // number of chains that this pass has extended to it
@@ -131,12 +135,13 @@ func (v *View) Pass(now clock.Mono) *Pass {
 			v.calmAt = now.Add(calmDelay)
 		}
 		p.hosts[n.Node] = h
-		if !v.drained(n.Node) && n.Peer != "" {
+		if v.stays(n) {
 			p.stayingNodes++
 		}
 		total += h.replicas
 	}
 	v.lastHosts = p.hosts
+	p.countWaitingMoves()
 	p.markCrowded(nodes)
 	p.slack = slack(total, p.stayingNodes)
 	p.slackLeaders = slack(v.Catalogue.Ranges.Len(), p.stayingNodes)
@@ -320,19 +325,30 @@ func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) st
 // default grows as nodes join the cluster. Once a range has three replicas, the default never drops
 // below three, even if nodes leave.
 func (p *Pass) wanted(d *base.RangeDescriptor) int {
-	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
-	case d.Target > 0:
-		return int(d.Target)
-	case t != nil && t.Replicas > 0:
-		return t.Replicas
-	case k != nil && k.Replicas > 0:
-		return k.Replicas
+	switch requested := p.requestedReplicas(d); {
+	case requested > 0:
+		return requested
 	case d.Range == base.SystemRange && p.stayingNodes >= 5:
 		return 5
 	case len(d.Replicas) >= 3:
 		return 3
 	}
 	return catalogue.DefaultReplicas(p.stayingNodes)
+}
+
+// requestedReplicas returns the replica count that a user has set for a range, or for its topic or
+// keyspace. It returns 0 if the default applies.
+func (v *View) requestedReplicas(d *base.RangeDescriptor) int {
+	if d.Target > 0 {
+		return int(d.Target)
+	}
+	if t := v.Catalogue.Topic(d.Topic); t != nil {
+		return t.Replicas
+	}
+	if k := v.Catalogue.Keyspace(d.Keyspace); k != nil {
+		return k.Replicas
+	}
+	return 0
 }
 
 // accepts reports whether node h is eligible for a new replica of range d. The node must satisfy

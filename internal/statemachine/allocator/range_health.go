@@ -1,6 +1,7 @@
 package allocator
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -196,12 +197,5 @@ func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 // underReplicated reports whether a range has fewer voters than it should have. `normal` is the
 // default replica count, which applies if neither the range nor its policy sets one.
 func (v *View) underReplicated(d *base.RangeDescriptor, normal int) bool {
-	if d.Target > 0 {
-		normal = int(d.Target)
-	} else if t := v.Catalogue.Topic(d.Topic); t != nil && t.Replicas > 0 {
-		normal = t.Replicas
-	} else if k := v.Catalogue.Keyspace(d.Keyspace); k != nil && k.Replicas > 0 {
-		normal = k.Replicas
-	}
-	return d.Voters() < normal
+	return d.Voters() < cmp.Or(v.requestedReplicas(d), normal)
 }

@@ -1,6 +1,7 @@
 package allocator
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"testing"
@@ -18,6 +19,8 @@ type disks struct {
 	foreign map[base.NodeID]uint64 // GiB that other programs use
 	// keepsReserves makes run fail as soon as a node is low on disk space.
 	keepsReserves bool
+	usable        map[base.NodeID]uint64    // GiB of the disks that have another size
+	size          func(base.RangeID) uint64 // replaces the default sizes
 }
 
 func withDisks(t *testing.T, nodes, ranges int) *disks {
@@ -33,9 +36,13 @@ func (s *disks) run() (used []uint32, late int) {
 		for id, n := range s.Nodes {
 			for _, r := range s.held(id) {
 				r.Bytes = uint64(1+r.Range%5) * gib
+				if s.size != nil {
+					r.Bytes = s.size(r.Range)
+				}
 				s.set(id, r)
 			}
-			n.Capacity = Capacity{DiskTotal: 101 * gib, DiskFree: (101-s.foreign[id])*gib - n.bytes}
+			total := (cmp.Or(s.usable[id], 100) + 1) * gib
+			n.Capacity = Capacity{DiskTotal: total, DiskFree: total - min(total, s.foreign[id]*gib+n.bytes)}
 			if s.keepsReserves && s.foreign[id]*gib+n.bytes > 100*gib {
 				s.t.Fatalf("after %d s, new replicas have filled the disk of node %d", second, id)
 			}
@@ -45,7 +52,7 @@ func (s *disks) run() (used []uint32, late int) {
 		for _, m := range ended {
 			s.Catalogue.Delete(base.PointSpan(catalogue.MoveKey(m.Range)))
 		}
-		for _, m := range p.Shed() {
+		for _, m := range append(p.Shed(), p.Gather()...) {
 			s.move(s.t, m)
 		}
 		if steps := s.second(); second >= 300 {
@@ -58,8 +65,9 @@ func (s *disks) run() (used []uint32, late int) {
 	return used, late
 }
 
-func TestFullDiskShedsAndNothingMovesBack(t *testing.T) {
+func TestFullDiskShedsEvenWithoutBalancing(t *testing.T) {
 	s := withDisks(t, 4, 20)
+	s.NoRebalance = true
 	before, _ := s.run()
 	s.foreign[1] = 89 - uint64(before[0])
 	if used, _ := s.run(); used[0] != 89 {
@@ -96,7 +104,7 @@ func TestBalancerDoesNotCrowdADisk(t *testing.T) {
 	s := withDisks(t, 3, 15)
 	s.join()
 	s.foreign[4] = 70
-	if used, late := s.run(); used[3] > crowdedPercent || used[3] < 75 || late > 0 {
+	if used, late := s.run(); used[3] > 75 || used[3] < 72 || late > 0 {
 		t.Errorf("the use is %v, and the planner still took %d steps", used, late)
 	}
 }

@@ -18,6 +18,8 @@ type Hosts struct {
 	// held and led count each node's replicas and leaders of the new ranges. heldBefore and
 	// ledBefore count those of the others.
 	held, led, heldBefore, ledBefore map[base.NodeID]int
+	// freeMemory holds what each node's replicas may still take, after those of the new ranges.
+	freeMemory map[base.NodeID]int64
 }
 
 // Complete reports whether the placement service knows reliably which nodes are alive. That is the
@@ -29,8 +31,8 @@ func (v *View) Complete(now clock.Mono) bool {
 
 // Hosts chooses the nodes for a topic or keyspace, given its replica count and locality
 // constraints. A count of 0 selects the default count. Hosts prefers live nodes. If the default
-// count requires more nodes than are alive, Hosts adds dead nodes. Those create their replicas when
-// they return (R6).
+// count requires more nodes, Hosts adds those whose leaders are drained, and then dead ones. Those
+// create their replicas when they return (R6).
 func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (Hosts, error) {
 	nodes, n, err := v.eligible(replicas, domains, now)
 	if err != nil {
@@ -42,10 +44,12 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 		led:        make(map[base.NodeID]int),
 		heldBefore: make(map[base.NodeID]int),
 		ledBefore:  make(map[base.NodeID]int),
+		freeMemory: make(map[base.NodeID]int64),
 	}
 	h.Nodes, _ = farthest(nodes, len(nodes)) // neighbours in the list are in different failure domains
 	for _, d := range nodes {
 		h.heldBefore[d.Node] = v.tallies[d.Node].replicas
+		h.freeMemory[d.Node] = v.freeMemory(d.Node, ShareForNew)
 		if heard := v.Nodes[d.Node]; heard != nil {
 			h.ledBefore[d.Node] = heard.leaders
 		}
@@ -63,21 +67,21 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 func (v *View) eligible(
 	replicas int, domains catalogue.Domains, now clock.Mono,
 ) (nodes []*catalogue.Node, n int, err error) {
-	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
-		return v.drain(d.Node) != nil || d.Peer == ""
-	})
+	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool { return !v.stays(d) })
 	n = cmp.Or(replicas, catalogue.DefaultReplicas(len(all)))
-	var alive, dead []*catalogue.Node
+	var alive, inMaintenance, dead []*catalogue.Node
 	for _, d := range all {
-		if !d.Locality.In(domains.In) {
-			continue
-		}
-		if v.Alive(d.Node, now) {
-			alive = append(alive, d)
-		} else {
+		switch {
+		case !d.Locality.In(domains.In):
+		case !v.Alive(d.Node, now):
 			dead = append(dead, d)
+		case v.drain(d.Node) != nil:
+			inMaintenance = append(inMaintenance, d)
+		default:
+			alive = append(alive, d)
 		}
 	}
+	alive = fillUp(alive, inMaintenance, n)
 	if err := checkDomains(domains, n, alive); err != nil {
 		return nil, 0, err
 	}
@@ -92,22 +96,39 @@ func (v *View) eligible(
 			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
 	}
 	alive = v.withRoom(alive, n, now)
-	return append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...), n, nil
+	if replicas == 0 {
+		alive = v.onlyHome(alive)
+	}
+	return fillUp(alive, dead, n), n, nil
+}
+
+// fillUp appends nodes from the reserve until the list has n nodes, or the reserve is used up.
+func fillUp(list, reserve []*catalogue.Node, n int) []*catalogue.Node {
+	missing := max(0, n-len(list))
+	return append(list, reserve[:min(len(reserve), missing)]...)
 }
 
 // initialRanges returns the number of ranges of a new topic: one per node, or one per partition if
 // there are fewer partitions than nodes.
 func initialRanges(t *catalogue.Topic, nodes int) int { return min(int(t.Partitions), nodes) }
 
+// InitialBoundaries returns the first partition of each range of a new topic, followed by the
+// number of its partitions.
+func InitialBoundaries(t *catalogue.Topic, nodes int) (list []base.Partition) {
+	n := initialRanges(t, nodes)
+	for i := range n {
+		list = append(list, base.Partition(int(t.Partitions)*i/n))
+	}
+	return append(list, base.Partition(t.Partitions))
+}
+
 // Ranges divides a new topic's partitions among ranges. It allocates the range IDs from the
 // counters c.
 func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDescriptor {
-	n := initialRanges(t, len(h.Nodes))
+	at := InitialBoundaries(t, len(h.Nodes))
 	var ranges []base.RangeDescriptor
-	for i := range n {
-		from := base.Partition(int(t.Partitions) * i / n)
-		to := base.Partition(int(t.Partitions) * (i + 1) / n)
-		ranges = append(ranges, h.place(keys.PartitionSpan(t.ID, from, to), 0, t.ID, c))
+	for i := range len(at) - 1 {
+		ranges = append(ranges, h.place(keys.PartitionSpan(t.ID, at[i], at[i+1]), 0, t.ID, c))
 	}
 	return ranges
 }
@@ -140,8 +161,11 @@ func (h Hosts) Replacement(lost *base.RangeDescriptor, c *catalogue.Counters) ba
 func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *catalogue.Counters) base.RangeDescriptor {
 	first := int(c.Range) % len(h.Nodes)
 	nodes := slices.Concat(h.Nodes[first:], h.Nodes[:first])
+	memory := memoryOf(&base.RangeDescriptor{Span: span, Topic: t})
+	missingMemory := func(n *catalogue.Node) int64 { return max(0, memory-h.freeMemory[n.Node]) }
 	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {
-		return cmp.Or(h.held[a.Node]-h.held[b.Node], h.heldBefore[a.Node]-h.heldBefore[b.Node])
+		return cmp.Or(cmp.Compare(missingMemory(a), missingMemory(b)),
+			h.held[a.Node]-h.held[b.Node], h.heldBefore[a.Node]-h.heldBefore[b.Node])
 	})
 	nodes, _ = farthest(nodes, h.Replicas)
 	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {
@@ -151,6 +175,7 @@ func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *cata
 	for i, n := range nodes {
 		on[i] = n.Node
 		h.held[n.Node]++
+		h.freeMemory[n.Node] -= memory
 	}
 	h.led[on[0]]++ // the first replica campaigns
 	d := catalogue.NewRange(c.Range, span, ks, t, on)

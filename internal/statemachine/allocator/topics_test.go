@@ -95,6 +95,7 @@ func TestTopicRanges(t *testing.T) {
 		{1, 3, 1}, {2, 3, 2}, {3, 3, 3}, {16, 3, 3}, {5, 4, 4}, {4096, 1, 1},
 	} {
 		h := Hosts{Replicas: min(3, x.nodes), held: map[base.NodeID]int{}, led: map[base.NodeID]int{}}
+		h.freeMemory = make(map[base.NodeID]int64)
 		for i := range x.nodes {
 			h.Nodes = append(h.Nodes, &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: base.NodeID(i + 1)}})
 		}

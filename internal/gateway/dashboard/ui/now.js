@@ -28,6 +28,8 @@ const chart = new Timeline($('.timeline'), {
   changed: () => chart.load(),
 });
 
+const maxAdvice = 3; // `almanac cluster status` shows the rest
+
 const load = poll(async () => {
   latest = await overview();
   const { problems = [], nodes = [], topics = [], missing = [] } = latest, up = nodes.filter(n => n.node.alive).length;
@@ -39,6 +41,9 @@ const load = poll(async () => {
   $('#empty').hidden = !empty;
   $('#problems').hidden = !problems.length;
   render($('#problems'), ...problems.map(problemRow));
+  const { advice = [] } = latest.status;
+  $('#advice').hidden = !advice.length;
+  render($('#advice'), advice.slice(0, maxAdvice).map(sentence).join(' '));
   if (!nodes.length) return; // the node list is unavailable, so keep showing the previous data
   $('#failing').hidden = !failingGroups.length;
   render($('#new-dead'), newDead ? 'jobs have died in the last 24 hours' : '');
