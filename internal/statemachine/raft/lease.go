@@ -57,7 +57,9 @@ type rounds struct {
 	sent clock.Mono // send time of the latest round in this term
 	// begun is when Confirm last started a round of heartbeats, or 0 if it has not done so in this
 	// term.
-	begun clock.Mono
+	begun   clock.Mono
+	thrift  thrift
+	fastest []base.ReplicaID // the followers that completed the latest quorum
 	// echoed holds, for each replica, the send time of the most recent round that the replica
 	// has acknowledged.
 	echoed      map[base.ReplicaID]clock.Mono
@@ -93,9 +95,14 @@ func (r *rounds) change(voters quorum.JointConfig) {
 // echo records that a replica has acknowledged the append or heartbeat that the leader sent at the
 // time sentAt.
 func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
-	if sentAt > r.echoed[from] {
-		r.echoed[from] = sentAt
-		r.count()
+	if sentAt <= r.echoed[from] {
+		return
+	}
+	r.echoed[from] = sentAt
+	before := r.quorum
+	r.count()
+	if r.quorum > before {
+		r.noteFastest()
 	}
 }
 
@@ -172,8 +179,7 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	case r.quorum != 0 && r.quorum >= since:
 		return true
 	case r.begun == 0 || r.quorum >= r.begun:
-		r.begun = now
-		m.beat()
+		m.beginRound()
 	}
 	return false
 }

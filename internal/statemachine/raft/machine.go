@@ -241,6 +241,7 @@ func (m *Machine) tick() {
 		m.node.Tick()
 	}
 	m.observe()
+	m.widenRound()
 	m.succeed()
 	m.watchHandover()
 	if m.status.Leader != 0 {
@@ -366,7 +367,7 @@ func (m *Machine) Status() replication.Status {
 	if m.leased() {
 		s.LeaseUntil = m.leaseUntil()
 	}
-	s.Pending = s.Pending || m.notices.due(m.now) || m.sleep.rousing
+	s.Pending = s.Pending || m.notices.due(m.now) || m.sleep.rousing || m.rounds.thrift == askFastest
 	if s.Quiescent, s.Asleep, s.Idle = m.sleep.asleep, m.sleep.asleep, m.idle(); s.ReadyAt == 0 {
 		s.ReadyAt = m.sleep.alarm
 	}

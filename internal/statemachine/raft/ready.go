@@ -147,9 +147,11 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 }
 
 // release adds delayed commit notices to `out` once they are due. A commit notice is a message that
-// only tells a follower the new commit index. It also adds the messages that wake the group.
+// only tells a follower the new commit index. It also adds the messages that wake the group, and
+// those of a thrifty round.
 func (m *Machine) release(out *replication.Ready) {
 	m.rouse(out)
+	m.sendThrifty(out)
 	for _, msg := range m.notices.release(m.now) {
 		// The follower may have been removed while the notice was delayed.
 		if _, member := m.storage.members.Member(base.ReplicaID(msg.GetTo())); member {
