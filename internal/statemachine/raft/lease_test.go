@@ -144,7 +144,8 @@ func TestRoundsAreShared(t *testing.T) {
 	for l.machine.rounds.sent != c.clock(l) {
 		c.step()
 	}
-	c.run(5 * time.Millisecond) // the next heartbeat by itself comes later than all of this
+	// After a tick, the round is not thrifty. The next regular heartbeat comes after all of this.
+	c.run(testTick)
 	c.latency = func() time.Duration { return 3 * time.Millisecond }
 	began := make(map[clock.Mono]bool) // by the time that the heartbeats say
 	var asked []clock.Mono

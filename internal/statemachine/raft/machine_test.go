@@ -205,7 +205,7 @@ func TestEarlyAndLate(t *testing.T) {
 			}
 		}
 	}
-	c.now += time.Millisecond
+	c.now += testTick // an earlier round would be thrifty
 	c.confirmed(p, c.clock(p))
 	rd, _ := p.machine.Ready(c.clock(p))
 	check(rd)

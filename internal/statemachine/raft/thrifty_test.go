@@ -24,7 +24,7 @@ func TestBusyLeaderAsksOnlyAQuorum(t *testing.T) {
 	for range rounds {
 		c.timeToConfirm(l)
 	}
-	if sent := c.sent - before; sent > rounds*5/2 {
+	if sent := c.sent - before; sent > 3*rounds { // a round to all takes four
 		t.Errorf("%d rounds took %d messages", rounds, sent)
 	}
 }
