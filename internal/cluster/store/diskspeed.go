@@ -35,6 +35,7 @@ type diskSpeed struct {
 	mu           sync.Mutex
 	blockedFor   time.Duration // how long a worker has been blocked
 	slowSince    clock.Mono    // since when writes have taken longer than the election timeout, or 0
+	firstLoss    clock.Mono    // see lostAgain
 	probation    time.Duration
 	probationEnd clock.Mono
 }
@@ -60,9 +61,25 @@ func (d *diskSpeed) fsyncTime(now clock.Mono) time.Duration {
 
 // Compare implements replica.DiskSpeed.
 func (d *diskSpeed) Compare(now clock.Mono, own, others time.Duration) {
-	if own >= max(d.store.opts.ElectionTimeout(), allocator.SlowerFactor*others) {
+	timeout := d.store.opts.ElectionTimeout()
+	if own < max(timeout, allocator.SlowerFactor*others) {
+		return
+	}
+	if d.fsyncTime(now) >= timeout || d.lostAgain(now, now.Add(-own)) {
 		d.markOutlier(now)
 	}
+}
+
+// lostAgain records that a write has lost a comparison only because it waited for two fsyncs. It
+// reports whether another one had lost before this one began. A single loss may mean that all disks
+// slowed down, and this one first. The followers would not decline on disks of that speed.
+func (d *diskSpeed) lostAgain(now, began clock.Mono) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.firstLoss == 0 || now.Sub(d.firstLoss) > minProbation {
+		d.firstLoss = now
+	}
+	return began > d.firstLoss
 }
 
 // Overflowed implements replica.DiskSpeed. Leaders can then append nothing to compare, so a slow

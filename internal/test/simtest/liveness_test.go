@@ -245,6 +245,20 @@ func TestLeadersStayIfAllDisksAreSlow(t *testing.T) {
 	}
 }
 
+// Each fsync is shorter than the election timeout, but a write waits for two of them.
+func TestDiskThatAloneStaysSlowIsPutOnProbation(t *testing.T) {
+	l := startLasting(t, Config{Seed: 1, Nodes: 3, Protocol: base.ProtocolRaft})
+	n := l.orderer(base.DefaultRange)
+	n.slow = 400 * time.Millisecond
+	for range 50 {
+		l.request(n, false)
+		l.runFor(100 * time.Millisecond)
+	}
+	if !n.store.DiskHealth().OnProbation {
+		t.Error("the node is not on probation")
+	}
+}
+
 func TestProbationGrowsWithEachStall(t *testing.T) {
 	l := startLasting(t, Config{Seed: 1, Nodes: 3, Protocol: base.ProtocolRaft})
 	n := l.orderer(base.SystemRange)
