@@ -205,12 +205,12 @@ func TestEarlyAndLate(t *testing.T) {
 			}
 		}
 	}
-	c.now += testTick // an earlier round would be thrifty
+	c.now += time.Millisecond
 	c.confirmed(p, c.clock(p))
 	rd, _ := p.machine.Ready(c.clock(p))
 	check(rd)
-	if len(rd.Early) != 2 {
-		t.Fatalf("a round of %d messages", len(rd.Early))
+	if len(rd.Early) != 1 {
+		t.Fatalf("a thrifty round of %d messages", len(rd.Early))
 	}
 	for _, k := range []pb.MessageType{
 		pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgVote, pb.MsgVoteResp, pb.MsgApp, pb.MsgAppResp,
