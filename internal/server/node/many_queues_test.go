@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
@@ -53,5 +54,30 @@ func TestWorkerServesManyQueuesOrFailsWithTheLimit(t *testing.T) {
 	cancel()
 	if err := <-served; err != nil {
 		t.Error(err)
+	}
+}
+
+func TestReceiveAnyKeepsThePriorityOfOverThousandGroups(t *testing.T) {
+	t.Parallel()
+	c := startHTTP(t)
+	c.ok("Events/CreateTopic", `{"name":"empty","partitions":1}`, nil)
+	c.ok("Events/Publish", `{"topic":"t","events":[{}]}`, nil)
+	var sources []string
+	for i := range 20 { // After the first few, the poll asks several at once.
+		sources = append(sources, fmt.Sprintf(`{"topic":"empty","group":"g%d"}`, i))
+	}
+	for i := range 2 {
+		sources = append(sources, fmt.Sprintf(`{"topic":"t","group":"g%d"}`, i))
+	}
+	for i := range sources {
+		c.ok("Groups/Create", sources[i], nil)
+	}
+	for i := range 1000 {
+		sources = append(sources, fmt.Sprintf(`{"topic":"missing","group":"g%d"}`, i))
+	}
+	var got almanacv1.ReceiveAnyResponse
+	c.ok("Events/ReceiveAny", `{"sources":[`+strings.Join(sources, ",")+`]}`, &got)
+	if summary := summarizeResults(&got); !strings.HasPrefix(summary, "20:1 22:0") {
+		t.Errorf("the results begin with %.100s", summary)
 	}
 }
