@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
-import { clientThrough, deferred, proxy, sharedNode, until } from "./support.mjs";
+import { clientThrough, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
 
 const { Window } = await import(new URL("transport/window.js", import.meta.resolve("@almanacdb/client")));
 const { now } = await import(new URL("core/clock.js", import.meta.resolve("@almanacdb/client")));
@@ -167,4 +167,22 @@ test("the window does not split the events of one key into more batches", async 
   const payload = new Uint8Array(10_000);
   await Promise.all(Array.from({ length: 40 }, () => client.publish("one-key", payload, { key: "k" })));
   assert.equal(batches, 1);
+});
+
+test("the window shrinks for an overtaken call only if that has starved", () => {
+  const shrinks = (overtaken, waited) => {
+    const window = new Window();
+    const [fast, ...slow] = Array.from({ length: 51 }, () => window.tryEnter(10_000, now() + 30_000));
+    window.leave({ ...fast, entered: now() }, overtaken ? undefined : { error: new Error() });
+    for (const place of slow.slice(25))
+      window.leave({ ...place, entered: now() - 5000, deadline: now() + 15_000, waited });
+    return !window.tryEnter(10_000, now() + 30_000);
+  };
+  assert.deepEqual([shrinks(false, 0), shrinks(true, 0), shrinks(true, 10_000)], [true, false, true]);
+});
+
+test("an error that reports a queue keeps its delay, from which the window learns", async (t) => {
+  const queued = () => rejection("unknown_outcome", { retry_after_ms: 60_000 });
+  const client = await clientThrough(t, node, ({ method, forward }) => (method === "Put" ? queued() : forward()));
+  await assert.rejects(client.put("queued", "v"), { reason: "unknown_outcome", retryAfter: 60_000 });
 });

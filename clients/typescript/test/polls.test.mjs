@@ -99,3 +99,20 @@ test("unstored results pause the polls of their queue only if they are large", a
   assert.equal(await (await tasks[1].enqueue(1)).result(), "x");
   await client.close();
 });
+
+test("a queue that the cluster refuses does not stop the others, but a worker without any queue ends", async (t) => {
+  const client = await clientThrough(t, node, ({ method, body, forward }) =>
+    method === "CreateTopic" && body.includes("refused") ? rejection("too_large") : forward(),
+  );
+  const reported = deferred();
+  const { tasks, worker } = serve(client, ["refused-1", "accepted"], { onError: reported.resolve });
+  assert.equal((await reported.promise).reason, "too_large");
+  assert.equal(await run(tasks[1]), "accepted");
+  await worker.stop();
+  await assert.rejects(serve(client, ["refused-2", "refused-3"]).worker.done, { reason: "too_large" });
+});
+
+test("a worker fails at once with the limit of its queues", () => {
+  const names = Array.from({ length: 10_001 }, (_, i) => `tenant-${i}`);
+  assert.throws(() => serve(node.client, names), /can serve 10000 queues/);
+});

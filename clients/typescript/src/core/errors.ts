@@ -86,9 +86,9 @@ shareAcrossCopies(AlmanacError, "AlmanacError");
 export class UnknownOutcomeError extends AlmanacError {
   override name = "UnknownOutcomeError";
 
-  constructor(message: string, cause?: unknown) {
+  constructor(message: string, cause?: unknown, retryAfter?: number) {
     const remedy = "the write may or may not have taken effect: read the data before you retry";
-    super("unknown_outcome", message, { remedy, cause });
+    super("unknown_outcome", message, { remedy, cause, retryAfter });
   }
 }
 shareAcrossCopies(UnknownOutcomeError, "UnknownOutcomeError");
@@ -114,7 +114,8 @@ export function cancelled(signal?: Pick<AbortSignal, "reason">): AlmanacError {
 
 /** Creates an error that a node has reported. */
 export function reported(reason: Reason, message: string, details: Details): AlmanacError {
-  return reason === "unknown_outcome" ? new UnknownOutcomeError(message) : new AlmanacError(reason, message, details);
+  if (reason === "unknown_outcome") return new UnknownOutcomeError(message, undefined, details.retryAfter);
+  return new AlmanacError(reason, message, details);
 }
 
 /** Converts the error of one item in a batch. */

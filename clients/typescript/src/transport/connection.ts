@@ -14,12 +14,12 @@ import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
 import type { RequestId } from "../gen/almanac/v1/request_pb.js";
 import { estimateSize, Windows } from "./admission.js";
 import { Call, type ConnectionState, type Policy } from "./call.js";
-import { isPrivate, parseEndpoint } from "./http.js";
+import { parseEndpoint } from "./http.js";
 import { fieldTooNew, levelOf, newerFields } from "./level.js";
 import { Multiplexer } from "./multiplexer.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
 import { Rotation } from "./rotation.js";
-import { type Credentials, Session } from "./session.js";
+import { type Credentials, mayReceive, Session } from "./session.js";
 import type { Place } from "./window.js";
 
 /** Makes calls to a cluster, with retries and with failover between its nodes. */
@@ -36,15 +36,15 @@ export class Connection implements ConnectionState {
     if (endpoints.length === 0) throw invalid("at least one endpoint is required");
     const parsed = endpoints.map((endpoint) => parseEndpoint(endpoint.trim(), credentials.tls !== undefined));
     this.endpoints = [...new Set(parsed)];
-    const exposed = this.endpoints.find((endpoint) => !isPrivate(endpoint));
-    if (exposed && (credentials.token ?? credentials.password) !== undefined && credentials.insecure !== true) {
+    const exposed = this.endpoints.find((endpoint) => !mayReceive(endpoint, credentials));
+    if (exposed) {
       const remedy = "use TLS, or set the option insecure if you trust the network";
       throw invalid(`the credentials would be sent to ${exposed} in clear text`, remedy);
     }
-    const first = Math.floor(Math.random() * this.endpoints.length); // spreads clients over the nodes
-    this.nodes = new Rotation(this.endpoints, first);
     this.timeout = millis(timeout);
-    this.session = new Session(credentials, this.closed);
+    this.session = new Session(this.endpoints, credentials, this.closed);
+    const first = Math.floor(Math.random() * this.endpoints.length); // spreads clients over the nodes
+    this.nodes = new Rotation(this.session.membership, this.endpoints[first] as string);
     this.#multiplexer = new Multiplexer(this.session.http);
   }
 

@@ -7,8 +7,10 @@ import { type Abort, onAbort } from "../core/abort.js";
 import { now } from "../core/clock.js";
 import { AlmanacError, invalid, type Reason, refusal, reported, TransportError } from "../core/errors.js";
 import { activeTraceparent } from "../core/tracing.js";
+import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
 import { FrameReader } from "./frames.js";
 import { requiredLevel } from "./level.js";
+import type { Membership } from "./membership.js";
 import { Failure } from "./retry.js";
 
 /** Certificates and keys in PEM format, as in Node's module `tls`. */
@@ -41,18 +43,35 @@ export class Http {
   readonly #secure: https.Agent;
   /** Parsing a URL for each request would be a large part of its cost. */
   readonly #addresses = new Map<string, Address>();
+  readonly #membership: Membership;
   readonly #onTime: (clusterTime: number) => void;
 
-  constructor(tls: TlsOptions | undefined, onTime: (clusterTime: number) => void) {
+  constructor(tls: TlsOptions | undefined, membership: Membership, onTime: (clusterTime: number) => void) {
     const pooling = { keepAlive: true, timeout: idleTimeout, noDelay: true };
     this.#plain = new http.Agent(pooling);
     this.#secure = new https.Agent(tls ? { ...pooling, secureContext: createSecureContext(tls) } : pooling);
+    this.#membership = membership;
     this.#onTime = onTime;
   }
 
   close(): void {
     this.#plain.destroy();
     this.#secure.destroy();
+  }
+
+  /**
+   * Sends a request for no cluster, which a node rejects with the ID of its own. It returns "" for
+   * any other response, and undefined if there is none.
+   */
+  async clusterId(attempt: Attempt): Promise<string | undefined> {
+    const headers = { "content-type": "application/proto", "almanac-cluster": "none" };
+    try {
+      const response = await this.#send(attempt, Cluster.method.level, headers, new Uint8Array());
+      await readAll(response, attempt);
+      return String(response.headers["almanac-cluster"] ?? "");
+    } catch {
+      return undefined;
+    }
   }
 
   /** Makes a unary call, with messages in protobuf's binary format. */
@@ -116,16 +135,40 @@ export class Http {
     accept: string,
     params = "",
   ): Promise<http.IncomingMessage> {
-    const { endpoint, signal, deadline, token } = attempt;
+    const { endpoint, deadline, token } = attempt;
     const headers: Record<string, string> = { "content-type": "application/proto", accept: accept + params };
     const traceparent = activeTraceparent();
     if (traceparent) headers.traceparent = traceparent;
     if (token) headers.authorization = `Bearer ${token}`;
     if (deadline) headers["connect-timeout-ms"] = `${Math.max(Math.round(deadline - now()), 1)}`;
+    this.#membership.addHeaders(headers);
+    const response = await this.#send(attempt, method, headers, body);
+
+    const { statusCode = 0, headers: received } = response;
+    try {
+      const { "almanac-cluster": id, "almanac-nodes": nodes } = received as Record<string, string | undefined>;
+      this.#membership.observe(endpoint, statusCode, id, nodes);
+    } catch (failure) {
+      response.destroy();
+      throw failure;
+    }
+    const clusterTime = Number(received["almanac-time"]);
+    if (clusterTime > 0) this.#onTime(clusterTime);
+    if (statusCode === 200 && received["content-type"]?.startsWith(accept)) return response;
+    const error = parseError(await readAll(response, attempt));
+    throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, statusCode);
+  }
+
+  #send(
+    { endpoint, signal }: Attempt,
+    method: DescMethod,
+    headers: Record<string, string>,
+    body: Uint8Array,
+  ): Promise<http.IncomingMessage> {
     const { host, port, pathPrefix } = this.#addressOf(endpoint);
     const path = `${pathPrefix}/${method.parent.typeName}/${method.name}`;
     const [protocol, agent] = endpoint.startsWith("https:") ? [https, this.#secure] : [http, this.#plain];
-    const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
+    return new Promise((resolve, reject) => {
       const request = protocol.request({ host, port, path, method: "POST", headers, agent }, resolve);
       const removeListener = onAbort(signal, () => {
         reject(signal.reason);
@@ -133,13 +176,6 @@ export class Http {
       });
       request.on("error", reject).on("close", removeListener).end(body);
     });
-
-    const { statusCode = 0, headers: received } = response;
-    const clusterTime = Number(received["almanac-time"]);
-    if (clusterTime > 0) this.#onTime(clusterTime);
-    if (statusCode === 200 && received["content-type"]?.startsWith(accept)) return response;
-    const error = parseError(await readAll(response, attempt));
-    throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, statusCode);
   }
 
   #addressOf(endpoint: string): Address {

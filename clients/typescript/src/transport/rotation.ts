@@ -1,29 +1,31 @@
-/** A position in the list of nodes. The calls that share one fail over together. */
-export class Rotation {
-  readonly #endpoints: readonly string[];
-  #index: number;
+import type { Membership } from "./membership.js";
 
-  constructor(endpoints: readonly string[], index: number) {
-    this.#endpoints = endpoints;
-    this.#index = index;
+/** A position among the nodes. The calls that share one fail over together. */
+export class Rotation {
+  readonly #membership: Membership;
+  #current: string;
+
+  constructor(membership: Membership, first: string) {
+    this.#membership = membership;
+    this.#current = first;
   }
 
   get current(): string {
-    return this.#endpoints[this.#index % this.#endpoints.length] as string;
+    return this.#current;
   }
 
   /** Moves to the next node, unless another call has already left the failed one. */
   failOver(from: string): void {
-    if (this.current === from) this.#index++;
+    if (this.#current === from) this.#current = this.#membership.after(from);
   }
 
   /** Moves to the node of another rotation. */
   follow(other: Rotation): void {
-    this.#index = other.#index;
+    this.#current = other.#current;
   }
 
   /** Returns a rotation that starts at the same node, and moves on its own. */
   fork(): Rotation {
-    return new Rotation(this.#endpoints, this.#index);
+    return new Rotation(this.#membership, this.#current);
   }
 }

@@ -6,8 +6,9 @@ import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import type { Optional } from "../core/values.js";
 import { Access } from "../gen/almanac/v1/access_pb.js";
 import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
-import { type Attempt, Http, type TlsOptions } from "./http.js";
+import { type Attempt, Http, isPrivate, type TlsOptions } from "./http.js";
 import { clusterTooOld, requiredLevel } from "./level.js";
+import { Membership } from "./membership.js";
 import { RequestIds } from "./request-ids.js";
 import { Failure } from "./retry.js";
 
@@ -23,7 +24,13 @@ export type Credentials = Optional<{
   insecure: boolean;
 }>;
 
+/** Reports whether the credentials, if there are any, may go to an endpoint. */
+export function mayReceive(endpoint: string, { token, password, insecure }: Credentials): boolean {
+  return (token ?? password) === undefined || insecure === true || isPrivate(endpoint);
+}
+
 const setupTimeout = 10_000;
+const probeTimeout = 5000;
 /** Nodes throttle wrong passwords, so calls share a rejection for this long. */
 const rejectionLifetime = 1000;
 
@@ -31,6 +38,7 @@ const rejectionLifetime = 1000;
 export class Session {
   readonly ids = new RequestIds();
   readonly http: Http;
+  readonly membership: Membership;
   readonly #login: { user: string; password: string } | undefined;
   readonly #setups = new Map<string, Promise<void>>(); // by endpoint
   readonly #closed: AbortSignal;
@@ -38,11 +46,17 @@ export class Session {
   #renewAt = Number.POSITIVE_INFINITY;
   #level = 0;
 
-  constructor({ token, user, password, tls }: Credentials, closed: AbortSignal) {
+  constructor(endpoints: readonly string[], credentials: Credentials, closed: AbortSignal) {
+    const { token, user, password, tls } = credentials;
     if ((user === undefined) !== (password === undefined)) throw invalid("user and password must be set together");
     if (user !== undefined && token !== undefined) throw invalid("user and token must not both be set");
     if (token !== undefined && !/^[!-~]+$/.test(token.trim())) throw invalid("the token is empty or malformed");
-    this.http = new Http(tls, (time) => this.ids.observe(time));
+    this.membership = new Membership(
+      endpoints,
+      (address) => this.#probe(address),
+      (address) => mayReceive(address, credentials),
+    );
+    this.http = new Http(tls, this.membership, (time) => this.ids.observe(time));
     this.#closed = closed;
     this.#token = token?.trim();
     if (user !== undefined && password !== undefined) {
@@ -68,12 +82,9 @@ export class Session {
   /** Gives an attempt its token. Concurrent attempts share one login and one check of the level. */
   async prepare(attempt: Attempt): Promise<void> {
     const { endpoint, signal } = attempt;
+    if (!this.membership.admitted(endpoint)) await beforeSending(this.membership.admit(endpoint), signal);
     if (!this.established || !this.ids.current || wallTime() >= this.#renewAt) {
-      const setup = this.#setups.get(endpoint) ?? this.#startSetup(endpoint);
-      await abortable(setup, signal).catch((thrown) => {
-        const failure = thrown instanceof Failure ? thrown : new Failure(thrown, "unknown");
-        throw new Failure(failure.error, failure.outcome === "rejected" ? "rejected" : "not sent");
-      });
+      await beforeSending(this.#setups.get(endpoint) ?? this.#startSetup(endpoint), signal);
     }
     attempt.token = this.#token;
   }
@@ -133,17 +144,34 @@ export class Session {
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
   ): Promise<MessageShape<O>> {
-    const abort = new Abort();
-    const timer = startTimer(setupTimeout, () => abort.abort(noResponse(endpoint))).unref();
-    const removeListener = onAbort(this.#closed, () => abort.abort(this.#closed.reason));
     const body = toBinary(method.input, create(method.input, request));
+    const send = (signal: Abort): Promise<Uint8Array> => this.http.unary({ endpoint, token, signal }, method, body);
+    return fromBinary(method.output, await this.#within(setupTimeout, endpoint, send));
+  }
+
+  #probe(endpoint: string): Promise<string | undefined> {
+    return this.#within(probeTimeout, endpoint, (signal) => this.http.clusterId({ endpoint, signal }));
+  }
+
+  async #within<T>(timeout: number, endpoint: string, send: (signal: Abort) => Promise<T>): Promise<T> {
+    const abort = new Abort();
+    const timer = startTimer(timeout, () => abort.abort(noResponse(endpoint))).unref();
+    const removeListener = onAbort(this.#closed, () => abort.abort(this.#closed.reason));
     try {
-      return fromBinary(method.output, await this.http.unary({ endpoint, token, signal: abort }, method, body));
+      return await send(abort);
     } finally {
       stopTimer(timer);
       removeListener();
     }
   }
+}
+
+/** Waits for a request that precedes an attempt. Whatever its outcome is, the attempt has not been sent. */
+function beforeSending(request: Promise<void>, signal: Abort): Promise<void> {
+  return abortable(request, signal).catch((thrown) => {
+    const failure = thrown instanceof Failure ? thrown : new Failure(thrown, "unknown");
+    throw new Failure(failure.error, failure.outcome === "rejected" ? "rejected" : "not sent");
+  });
 }
 
 export function noResponse(endpoint: string): AlmanacError {

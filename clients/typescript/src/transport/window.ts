@@ -1,6 +1,6 @@
 import { type Abort, onAbort } from "../core/abort.js";
 import { now, startTimer, stopTimer } from "../core/clock.js";
-import { AlmanacError, cancelled } from "../core/errors.js";
+import { AlmanacError, cancelled, hasReason } from "../core/errors.js";
 import { ruleFor } from "./retry.js";
 
 // A window is measured in bytes of requests. Each call also counts as callBytes, which stands for
@@ -24,6 +24,8 @@ export interface Place {
   readonly bytes: number;
   readonly deadline: number;
   readonly entered: number;
+  /** How long it waited before that. */
+  readonly waited: number;
   /** The bytes that were in flight when it entered. */
   readonly ahead: number;
 }
@@ -52,6 +54,11 @@ export class Window {
   #congestion: { ahead: number; delay: number; ended: number } | undefined;
   /** Before this time, the queue that the last call saw can explain a stall. */
   #congestedUntil = 0;
+  /** The latest time at which a call entered that then saw no queue. */
+  #fastEntered = Number.NEGATIVE_INFINITY;
+  /** After a late call, the limit grows no further than this for a while, however fast other ranges are. */
+  #ceiling = 0;
+  #ceilingUntil = 0;
   /** Since when calls have waited although none has completed. */
   #stalledSince: number | undefined;
   /** It is positive if the calls since the last stall check took more than half of the target on average. */
@@ -71,7 +78,7 @@ export class Window {
 
   /** Returns a place if one is free. Calls wait only while none is, so this overtakes no call. */
   tryEnter(bytes: number, deadline: number): Place | undefined {
-    return this.#inFlight < this.#limit ? this.#take(bytes, deadline) : undefined;
+    return this.#inFlight < this.#limit ? this.#take(bytes, deadline, 0) : undefined;
   }
 
   /** Waits for a place. Unlike a promise, the callback runs before a later call can enter. */
@@ -95,7 +102,7 @@ export class Window {
     const waiter: Waiter = {
       admit: () => {
         end();
-        admitted(this.#take(bytes, deadline));
+        admitted(this.#take(bytes, deadline, now() - began));
       },
     };
     const left = deadline - began;
@@ -113,25 +120,31 @@ export class Window {
 
   /** Frees the place of a call that has ended. */
   leave(place: Place, failure?: { error: unknown }): void {
-    if (!failure || measuresQueue(failure.error)) this.#learn(place);
+    if (!failure || measuresQueue(failure.error)) this.#learn(place, isQueued(failure?.error));
     this.#inFlight -= place.bytes;
     this.#admitWaiting();
     if (this.#inFlight === 0) this.#stalledSince = undefined;
   }
 
   /** Moves the limit towards the size at which the average delay equals the target. */
-  #learn({ bytes, deadline, entered, ahead }: Place): void {
+  #learn(place: Place, queued: boolean): void {
+    const { bytes, entered, ahead } = place;
     const at = now();
     const delay = at - entered;
+    this.#stalledSince = this.#first ? at : undefined;
+    if (!queued && this.#overtaken(place, delay)) {
+      this.#learnOvertaken(place, delay);
+      return;
+    }
     let others = Math.max(ahead, this.#inFlight - bytes); // Later calls may have shared a batch with this one.
     const before = this.#congestion;
     if (before && entered < before.ended) others = Math.max(others, before.ahead); // It has shared that call's queue.
     // If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
     const slow = before && others <= Math.max(before.ahead / 2, minLimit) && delay > before.delay * 0.75;
     if (slow || others < minLimit || delay < this.#base) this.#base = delay;
-    this.#stalledSince = this.#first ? at : undefined;
-    // The queues of other clients can look like a base delay.
-    const target = Math.min(this.#target(), Math.max(queueDelay, (deadline - entered) / 2));
+    const target = this.#targetOf(place);
+    if (delay <= target / 2) this.#fastEntered = Math.max(this.#fastEntered, entered);
+    else if (spareTime(place, delay) < 0) this.#setCeiling((2 * (ahead + bytes) * target) / delay, delay);
     const change = bytes * (1 - delay / target);
     this.#excess += bytes / 2 - change;
 
@@ -144,7 +157,41 @@ export class Window {
     }
     this.#congestion = undefined;
     if (slow) this.#limit = Math.max(this.#limit, before.ahead);
-    if (this.#first || this.#limit < initialLimit) this.#limit = Math.min(this.#limit + change, maxLimit);
+    this.#grow(change);
+  }
+
+  /**
+   * Reports whether a later call that saw no queue has ended before a slow one. The slow call has
+   * then waited for a lock, a rate limit or its own range, so a lower limit would only delay the
+   * others. That no longer matters if it is late, and has also waited long in the window: its
+   * callers then ask for more than the range can serve in time.
+   */
+  #overtaken(place: Place, delay: number): boolean {
+    const starved = spareTime(place, delay) < 0 && place.waited > timeoutOf(place) / 10;
+    return this.#fastEntered > place.entered && delay > this.#targetOf(place) && !starved;
+  }
+
+  #learnOvertaken(place: Place, delay: number): void {
+    this.#excess += place.bytes * (delay / this.#targetOf(place) - 0.5);
+    const spare = spareTime(place, delay);
+    if (spare < 0) this.#setCeiling(initialLimit, delay);
+    else this.#grow(place.bytes * spare);
+  }
+
+  #setCeiling(bytes: number, delay: number): void {
+    this.#ceiling = bytes;
+    this.#ceilingUntil = now() + Math.max(delay, stallInterval);
+  }
+
+  #grow(bytes: number): void {
+    if (!this.#first && this.#limit >= initialLimit) return;
+    const ceiling = now() < this.#ceilingUntil ? Math.min(this.#ceiling, maxLimit) : maxLimit;
+    this.#limit = Math.max(this.#limit, Math.min(this.#limit + bytes, ceiling));
+  }
+
+  /** A call with little time has a lower target, because the queues of other clients can look like a base delay. */
+  #targetOf({ deadline, entered }: Place): number {
+    return Math.min(this.#target(), Math.max(queueDelay, (deadline - entered) / 2));
   }
 
   #target(): number {
@@ -169,7 +216,7 @@ export class Window {
     if (stalled && this.#congestion && now() < this.#congestedUntil) {
       this.#admitNext();
     } else if (stalled) {
-      this.#limit = Math.min(2 * this.#limit, maxLimit);
+      this.#grow(this.#limit);
       this.#admitWaiting();
     }
     this.#scheduleStallCheck();
@@ -194,8 +241,8 @@ export class Window {
     admit?.();
   }
 
-  #take(bytes: number, deadline: number): Place {
-    const place = { bytes: callBytes + bytes, deadline, entered: now(), ahead: this.#inFlight };
+  #take(bytes: number, deadline: number, waited: number): Place {
+    const place = { bytes: callBytes + bytes, deadline, entered: now(), waited, ahead: this.#inFlight };
     this.#inFlight += place.bytes;
     return place;
   }
@@ -207,7 +254,21 @@ export class Window {
  */
 function measuresQueue(error: unknown): boolean {
   if (!(error instanceof AlmanacError)) return false;
-  return ruleFor(error).conclusive ?? (error.reason === "unknown_outcome" && Boolean(error.retryAfter));
+  return ruleFor(error).conclusive ?? isQueued(error);
+}
+
+function isQueued(error: unknown): boolean {
+  return hasReason(error, "unknown_outcome") && Boolean(error.retryAfter);
+}
+
+/** Returns the time that a call had when it arrived. */
+function timeoutOf({ waited, deadline, entered }: Place): number {
+  return waited + deadline - entered;
+}
+
+/** Returns a share that falls from 1 to 0 at a third of a call's time. After that, the call is late. */
+function spareTime(place: Place, delay: number): number {
+  return 1 - (place.waited + delay) / (timeoutOf(place) / 3);
 }
 
 function notSent(waited: number): AlmanacError {

@@ -9,6 +9,7 @@ import type { Feed } from "./feed.js";
 // Polls are therefore short enough for a stop to wait for them.
 export const pollWait = 1000;
 export const maxPollEvents = 1000;
+export const maxSources = 10_000;
 const pollTimeout = 15_000; // in addition to the wait; each attempt gets a third
 
 /** What a poll has found for one source. */

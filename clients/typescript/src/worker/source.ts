@@ -1,5 +1,6 @@
 import { sleep } from "../core/abort.js";
 import { settlesWithin } from "../core/clock.js";
+import { hasReason } from "../core/errors.js";
 import { backoff, isTransient } from "../transport/retry.js";
 import type { Job } from "./job.js";
 import type { Runner } from "./runners.js";
@@ -27,25 +28,36 @@ export interface Source<T> {
 /** How long a call that may need an unavailable range holds up the jobs of the others. */
 export const rangePatience = 5000;
 
-/** Resolves once a source may be polled, or the worker is stopping. It waits through outages. */
+/** How often a worker tries again to create a queue for which the cluster has had no room. */
+const refusedInterval = 30_000;
+
+export function isRefusal(error: unknown): boolean {
+  return hasReason(error, "too_large");
+}
+
+/**
+ * Resolves once a source may be polled, or the worker is stopping. It waits through outages, and
+ * for room in the cluster, unless `onError` throws.
+ */
 export async function setUp<T>(
   source: Source<T>,
   stopping: AbortSignal,
   onError: (error: unknown) => void,
 ): Promise<void> {
-  const persist = async (action: () => Promise<void> | undefined): Promise<void> => {
+  const persist = async (action: () => Promise<void> | undefined, mayBeRefused = false): Promise<void> => {
     for (let failures = 0; !stopping.aborted; failures++) {
       try {
         return await action();
       } catch (error) {
         if (stopping.aborted) return;
-        if (!isTransient(error)) throw error;
+        const refused = mayBeRefused && isRefusal(error);
+        if (!refused && !isTransient(error)) throw error;
         onError(error);
-        await sleep(backoff(failures), stopping);
+        await sleep(refused ? refusedInterval : backoff(failures), stopping);
       }
     }
   };
-  await persist(() => source.prepare?.(stopping));
+  await persist(() => source.prepare?.(stopping), true);
   const applied = persist(() => source.applyRules?.(stopping));
   if (await settlesWithin(applied, rangePatience)) await applied;
   else applied.catch(onError);

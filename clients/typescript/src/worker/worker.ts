@@ -1,6 +1,6 @@
 import { constants, hostname } from "node:os";
 import { nextTurn, now, settlesWithin, startTimer, stopTimer } from "../core/clock.js";
-import { AlmanacError, invalid } from "../core/errors.js";
+import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
 import { withTraceparent } from "../core/tracing.js";
 import { type Duration, millis, type Optional } from "../core/values.js";
@@ -13,9 +13,10 @@ import { logError } from "./failures.js";
 import { Feed } from "./feed.js";
 import { Job } from "./job.js";
 import { Lease, resultBytes } from "./lease.js";
-import { maxPollEvents, Poller, pollWait } from "./poller.js";
+import { maxPollEvents, maxSources, Poller, pollWait } from "./poller.js";
 import { Slots } from "./slots.js";
-import { rangePatience, type Source, setUp } from "./source.js";
+import { isRefusal, rangePatience, type Source, setUp } from "./source.js";
+import { stagger } from "./stagger.js";
 import { type Arrival, admit, expectsSuspects, pollPause } from "./suspects.js";
 import { type Answer, Updater } from "./updater.js";
 
@@ -72,6 +73,8 @@ export class PollingWorker<T> implements Worker {
   /** A worker fails over on its own, because a node may have lost only its topics' leaders. */
   readonly #nodes: Rotation;
   readonly #feeds: Feed<T>[];
+  /** The feeds for whose queues the cluster has no room. */
+  readonly #refused = new Set<Feed<T>>();
   readonly #poller: Poller<T>;
   readonly #slots: Slots;
   readonly #timeout: number | undefined;
@@ -87,6 +90,10 @@ export class PollingWorker<T> implements Worker {
   constructor(connection: Connection, sources: Source<T>[], options: WorkerOptions<T>, onEnd: () => void) {
     const { concurrency = 1, name = `${hostname().slice(0, 100)}:${process.pid}` } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) throw invalid("concurrency must be a positive integer");
+    if (sources.length > maxSources) {
+      const remedy = "divide the queues among several workers";
+      throw invalid(`a worker can serve ${maxSources} queues, but has ${sources.length}`, remedy);
+    }
     const nodes = connection.nodes.fork();
     this.#connection = connection;
     this.#nodes = nodes;
@@ -119,7 +126,7 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #run(): Promise<void> {
-    const setups = this.#feeds.map((feed) => this.#setUp(feed));
+    const setups = stagger(this.#feeds.map((feed) => () => this.#setUp(feed)));
     const tasks = [...setups, this.#pollAfter(setups)];
     try {
       await Promise.all(tasks);
@@ -132,7 +139,12 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #setUp(feed: Feed<T>): Promise<void> {
-    await setUp(feed.source, this.#stopping.signal, (error) => this.#reportError(feed, error));
+    await setUp(feed.source, this.#stopping.signal, (error) => {
+      if (isRefusal(error)) this.#refused.add(feed);
+      if (this.#refused.size === this.#feeds.length) throw error;
+      this.#reportError(feed, error);
+    });
+    this.#refused.delete(feed);
     feed.noteSetUp();
     this.#wake();
   }
@@ -193,16 +205,17 @@ export class PollingWorker<T> implements Worker {
     // The deadlines may begin at once, and run while a slow link or a busy event loop delays the response.
     const deliveredAt = now();
     const polled = await this.#poller.poll(feeds, max, expectsSuspects() ? 0 : pollWait);
-    const errors = new Map<unknown, Feed<T>>(); // The sources of a failed request share one error.
+    // The sources of a failed request share one error, and an outage can give each of thousands its own.
+    const errors = new Map<unknown, { feed: Feed<T>; error: unknown }>();
     for (const { feed, error } of polled) {
       if (!error) {
         feed.noteSuccess();
       } else if (!this.#stopping.signal.aborted) {
         feed.noteFailure(error);
-        errors.set(error, feed);
+        errors.set(hasReason(error, "unavailable") ? error.reason : error, { feed, error });
       }
     }
-    for (const [error, feed] of errors) {
+    for (const { feed, error } of errors.values()) {
       if (this.#feeds.every(({ broken }) => broken)) throw error;
       this.#reportError(feed, error);
     }
