@@ -86,6 +86,7 @@ class Proxy(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), ProxyHandler)
         self.target, self.endpoint = target, f"127.0.0.1:{self.server_port}"
         self.faults, self.requests = {}, []
+        self.advertised = []  # replaces the addresses of the nodes
 
     def bodies(self, method):
         return [body for name, _, body in self.requests if name == method]
@@ -111,6 +112,8 @@ class ProxyHandler(BaseHTTPRequestHandler):
                 connection.request("POST", self.path, body, dict(self.headers))
                 response = connection.getresponse()
                 headers.update({name: response.getheader(name, "") for name in ("Content-Type", "Almanac-Time")})
+                if cluster := response.getheader("Almanac-Cluster"):
+                    headers.update({"Almanac-Cluster": cluster, "Almanac-Nodes": ",".join(self.server.advertised)})
                 return response.status, response.read()
             finally:
                 connection.close()
@@ -136,6 +139,7 @@ def run_proxy(node):
 
 proxy = pytest.fixture(run_proxy, name="proxy")
 second_proxy = pytest.fixture(run_proxy, name="second_proxy")
+third_proxy = pytest.fixture(run_proxy, name="third_proxy")
 
 
 @pytest.fixture

@@ -84,8 +84,8 @@ def test_window_grows_while_its_calls_wait_for_an_unavailable_range_although_oth
         window.try_enter(1 << 20, deadline)
         unavailable = asyncio.gather(*(window.wait(1 << 20, deadline) for _ in range(2)))
         while not unavailable.done():
-            size, _, _, ahead = healthy.pop()
-            window.leave((size, deadline, time.monotonic(), ahead))
+            size, _, _, ahead, _ = healthy.pop()
+            window.leave((size, deadline, time.monotonic(), ahead, 0))
             await asyncio.sleep(0.2)
         await unavailable
 
@@ -176,3 +176,14 @@ def test_frozen_node_costs_the_calls_in_the_window_no_more_than_those_in_flight(
     timeouts = [int(headers["Connect-Timeout-Ms"]) for method, headers, _ in frozen[0].requests if method == "Put"]
     assert max(timeouts) == 5000
     assert min(timeouts) < 4200  # Such a call has waited in the window for a second or more.
+
+
+@pytest.mark.parametrize(("overtaken", "waited", "shrinks"), [(False, 0, True), (True, 0, False), (True, 10, True)])
+def test_window_shrinks_for_an_overtaken_call_only_if_that_has_starved(overtaken, waited, shrinks):
+    window, now = Window(), time.monotonic()
+    slow, fast = ([window.try_enter(10_000, now + 30) for _ in range(count)] for count in (50, 1))
+    size, deadline, _, ahead, _ = fast[0]
+    window.leave((size, deadline, time.monotonic(), ahead, 0), None if overtaken else OSError())
+    for size, _, _, ahead, _ in slow[25:]:
+        window.leave((size, now + 15, now - 5, ahead, waited))
+    assert (window.try_enter(10_000, now + 30) is None) == shrinks

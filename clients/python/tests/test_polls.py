@@ -136,3 +136,16 @@ def test_unstored_results_pause_the_polls_of_their_queue_only_if_they_are_large(
     finally:
         stored.set()
     assert large.enqueue(1).result(TIMEOUT) == "x"
+
+
+def test_refused_queue_stops_its_worker_only_if_that_has_no_other(proxy, proxied, name, until, logged, monkeypatch):
+    refusal = 413, b'{"reason": "too_large"}'
+    proxy.faults["CreateTopic"] = lambda body, forward: refusal if b"refused" in body else forward()
+    refused, _ = declare(proxied, f"{name}-refused", 3)
+    queues, tasks = declare(proxied, name, 1)
+    monkeypatch.setattr("almanac._worker.worker.RANGE_PATIENCE", 0)
+    with proxied.start_serving([refused[0], *queues]):
+        until(lambda: "retries a failed setup: too_large" in logged())
+        assert tasks[0].enqueue().result(TIMEOUT) == 7
+    with pytest.raises(AlmanacError, match=r"^too_large"):
+        proxied.start_serving(refused[1:]).wait()

@@ -141,11 +141,11 @@ class AsyncAlmanac:
             raise ValueError("pass either `token`, or both `user` and `password`")
         if token is not None and not re.fullmatch("[!-~]+", token := token.strip()):
             raise ValueError("the token must be one word of ASCII text")
-        if (token or user) and not insecure and not all(map(http.is_private, urls)):
+        self._settings = Settings(urls, duration_ms(timeout) / 1000, tls, token, user, password, insecure)
+        if not all(map(self._settings.allows, urls)):
             raise ValueError("the credentials would be sent in clear text; pass `tls`, or insecure=True")
         if tls is not None:
             http.tls_context(tls)  # Unusable certificates fail here, and not in the first call.
-        self._settings = Settings(urls, duration_ms(timeout) / 1000, tls, token, user, password)
         self._keyspace = keyspace
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._queues: dict[str, QueueSpec] = {}

@@ -14,9 +14,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from almanac._blocking import bridge
+from almanac._core.errors import AlmanacError
 from almanac._tasks.serve import check_queues
 from almanac._tasks.settings import QueueSpec
-from almanac._worker.feed import retry_setup
+from almanac._worker.feed import is_refusal, retry_setup
 from almanac._worker.signals import stop_workers
 
 logger = logging.getLogger("almanac")
@@ -72,9 +73,24 @@ def run(processes: int | None, *, queues: Sequence[QueueSpec], serve: Callable[[
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt):  # Until there are children, a signal simply ends the command.
         # A wrong setting ends the command, instead of restarting its children forever.
-        for queue in queues:
-            bridge.run(retry_setup(queue.name, queue.sync_for_workers))
+        _sync(queues)
         _supervise(processes)
+
+
+def _sync(queues: Sequence[QueueSpec]) -> None:
+    """Leave a queue for which the cluster has no room to the children, if they have another."""
+    refusals = []
+    for queue in queues:
+        try:
+            bridge.run(retry_setup(queue.name, queue.sync_for_workers, _raise))
+        except AlmanacError as error:
+            refusals.append(error)
+            if not is_refusal(error) or len(refusals) == len(queues):
+                raise
+
+
+def _raise(error: AlmanacError) -> None:
+    raise error
 
 
 def _stop_with_supervisor(pipe: int) -> None:

@@ -1,18 +1,19 @@
 """Chooses the node for a call."""
 
 import random
-from collections.abc import Sequence
 
 import httpx
 
+from almanac._transport.membership import Membership
+
 
 class Rotation:
-    """A position in a list of distinct nodes. The calls that share one fail over together."""
+    """A position among the nodes. The calls that share one fail over together."""
 
-    def __init__(self, nodes: Sequence[httpx.URL]) -> None:
-        self._nodes = nodes
-        self.current = random.choice(self._nodes)
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.current = random.choice(membership.endpoints)
 
     def fail_over(self, failed: httpx.URL) -> None:
         if self.current is failed:  # Of the calls that fail together, only the first moves on.
-            self.current = self._nodes[(self._nodes.index(failed) + 1) % len(self._nodes)]
+            self.current = self._membership.after(failed)

@@ -7,7 +7,7 @@ import math
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 import httpcore
@@ -18,9 +18,20 @@ from google.protobuf.message import DecodeError, Message
 from almanac import api
 from almanac._core import errors, tracing
 from almanac._core.errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
+from almanac._core.semaphores import briefly
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._transport import levels
-from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, read_error, read_frames, read_lines
+from almanac._transport.http import (
+    ADDRESS_REMEDY,
+    TLS,
+    Connections,
+    header,
+    is_private,
+    read_error,
+    read_frames,
+    read_lines,
+)
+from almanac._transport.membership import Membership
 from almanac._transport.multiplexer import Multiplexer
 from almanac._transport.retry import FAIL_OVER, TRANSIENT, Effect, Retry
 from almanac._transport.rotation import Rotation
@@ -82,6 +93,11 @@ class Settings:
     token: str | None = field(repr=False)
     user: str | None
     password: str | None = field(repr=False)
+    insecure: bool
+
+    def allows(self, node: httpx.URL) -> bool:
+        """Report whether the credentials, if there are any, may go to a node."""
+        return not (self.token or self.user) or self.insecure or is_private(node)
 
 
 class RequestIds:
@@ -120,7 +136,8 @@ class Session:
         self.timeout = settings.timeout
         self._settings = settings
         self._connections = Connections(settings.tls)
-        self.nodes = Rotation(settings.endpoints)
+        self._membership = Membership(settings.endpoints, self._connections, settings.allows)
+        self.nodes = Rotation(self._membership)
         self._slots = asyncio.Semaphore(_SLOTS)
         self._reads, self.writes = Window(), Window()
         self._ids = RequestIds()
@@ -181,7 +198,7 @@ class Session:
                         request_id.again |= retry.ambiguous is not None
                     response = await self._attempt_shared(method, request, size, min(retry.remaining, share + wait))
                     if response is None:
-                        async with nullcontext() if method.path in _UNLIMITED else self._slot():
+                        async with nullcontext() if method.path in _UNLIMITED else briefly(self._slots, _MAX_SLOT_TIME):
                             response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
                 except AlmanacError as error:
                     if request_id is not None and needs_id and isinstance(error, NotSentError):
@@ -248,19 +265,12 @@ class Session:
 
     async def close(self) -> None:
         self._closed = True
+        await self._membership.close()
         await self._connections.close()
 
     def _check_open(self) -> None:
         if self._closed:
             raise AlmanacError("closed", "the client is closed")
-
-    @asynccontextmanager
-    async def _slot(self) -> AsyncIterator[None]:
-        await self._slots.acquire()
-        with ExitStack() as slot:
-            slot.callback(self._slots.release)
-            slot.callback(asyncio.get_running_loop().call_later(_MAX_SLOT_TIME, slot.close).cancel)
-            yield
 
     async def _recover(self, retry: Retry, error: AlmanacError) -> None:
         login_expired = error.reason == "unauthenticated" and self._settings.user and not self._rejected_login
@@ -354,7 +364,7 @@ class Session:
 
     async def _send_batch(self, request: api.StreamRequest, timeout: float) -> AsyncGenerator[api.StreamResponse, None]:
         async with (
-            self._slot(),
+            briefly(self._slots, _MAX_SLOT_TIME),
             self._post(_BATCH_PATH, request, {"Accept": _BATCH_TYPE}, _silence(timeout)) as response,
         ):
             async for frame in read_frames(response):
@@ -405,8 +415,12 @@ class Session:
         if traceparent := tracing.traceparent():
             headers["traceparent"] = traceparent
         try:
+            if not self._membership.is_admitted(node):
+                await self._membership.admit(node, timeout)
+            self._membership.add_headers(headers)
             async with self._connections.post(node, path, headers, request.SerializeToString(), timeout) as response:
                 self.reached = True
+                self._membership.observe(node, response)
                 if cluster_ms := header(response, b"almanac-time"):
                     self._ids.observe(int(cluster_ms))
                 if response.status != httpx.codes.OK:

@@ -26,9 +26,10 @@ _REMEDY = (
 )
 
 
-# A call's share of a window has its size, its deadline, when it entered, and the bytes that were in
-# flight then. It is a plain tuple, because any class would add 2 % to the CPU time of a call.
-Place = tuple[int, float, float, int]
+# A call's share of a window has its size, its deadline, when it entered, the bytes that were in
+# flight then, and how long it had waited. It is a plain tuple, because any class would add 2 % to
+# the CPU time of a call.
+Place = tuple[int, float, float, int, float]
 
 
 class _Sample(NamedTuple):
@@ -43,7 +44,7 @@ class Window:
     def __init__(self) -> None:
         self._limit = float(_INITIAL_LIMIT)
         self._in_flight = 0
-        self._waiting: deque[tuple[int, float, asyncio.Future[Place | None]]] = deque()
+        self._waiting: deque[tuple[int, float, float, asyncio.Future[Place | None]]] = deque()
         self._resuming = 0  # These calls have been admitted, and will run on the next loop turn.
         # The delay without a queue is the lowest since a call last saw none.
         self._base = 0.0
@@ -52,6 +53,10 @@ class Window:
         self._congestion: _Sample | None = None
         # Before this time, the queue that the last call saw can explain a stall.
         self._congested_until = 0.0
+        self._fast_entered = 0.0  # The latest time at which a call entered that then saw no queue.
+        # After a late call, the limit grows no further than the ceiling for a while, however fast
+        # other ranges are.
+        self._ceiling = self._ceiling_until = 0.0
         self._stalled_since: float | None = None
         # This is positive if the calls since the last stall check have taken more than half of the
         # target on average.
@@ -75,13 +80,13 @@ class Window:
             return None
         size = _CALL_BYTES + request_bytes
         self._in_flight = ahead + size
-        return size, deadline, time.monotonic(), ahead
+        return size, deadline, time.monotonic(), ahead, 0
 
     async def wait(self, request_bytes: int, deadline: float) -> Place:
         """Wait for a place, after `try_enter` has found none."""
         loop, began = asyncio.get_running_loop(), time.monotonic()
         admitted: asyncio.Future[Place | None] = loop.create_future()
-        self._waiting.append((_CALL_BYTES + request_bytes, deadline, admitted))
+        self._waiting.append((_CALL_BYTES + request_bytes, deadline, began, admitted))
         self._at_rest = False
         if self._stalled_since is None:
             self._stalled_since = began
@@ -108,15 +113,21 @@ class Window:
 
     def leave(self, place: Place, error: BaseException | None = None) -> None:
         """Free the place of a call that has ended."""
-        size, _, entered, ahead = place
+        size, _, entered, ahead, _ = place
         delay = time.monotonic() - entered
         if error is None and delay < _QUEUE_DELAY and self._at_rest:  # A shortcut for nearly all calls.
             if delay < self._base or (ahead < _MIN_LIMIT and self._in_flight - size < _MIN_LIMIT):
                 self._base = delay
+            if entered > self._fast_entered and delay <= self._base + _QUEUE_DELAY / 2:
+                self._fast_entered = entered
             self._in_flight -= size
             return
         if error is None or _measures_queue(error):
-            self._learn(place, delay)
+            self._stalled_since = time.monotonic() if self._waiting else None
+            if self._is_overtaken(place, delay) and not _is_queued(error):
+                self._learn_overtaken(place, delay)
+            else:
+                self._learn(place, delay)
         self._in_flight -= size
         self._admit_waiting()
         if not self._in_flight:
@@ -126,9 +137,42 @@ class Window:
     def _target(self) -> float:
         return min(2 * self._base + _QUEUE_DELAY, _MAX_TARGET)
 
+    def _target_of(self, place: Place) -> float:
+        """Lower the target if time is short: other clients' queues can look like a base delay."""
+        _, deadline, entered, _, _ = place
+        return min(self._target(), max(_QUEUE_DELAY, (deadline - entered) / 2))
+
+    def _is_overtaken(self, place: Place, delay: float) -> bool:
+        """Report whether a later call that saw no queue has ended before a slow one.
+
+        The slow call has then waited for a lock, a rate limit or its own range, so a lower limit
+        would only delay the others. That no longer matters if it is late, and has also waited long
+        in the window: its callers then ask for more than the range can serve in time.
+        """
+        _, _, entered, _, waited = place
+        starved = _spare_time(place, delay) < 0 and waited > _timeout_of(place) / 10
+        return self._fast_entered > entered and delay > self._target_of(place) and not starved
+
+    def _learn_overtaken(self, place: Place, delay: float) -> None:
+        size, spare = place[0], _spare_time(place, delay)
+        self._excess += size * (delay / self._target_of(place) - 0.5)
+        if spare < 0:
+            self._set_ceiling(_INITIAL_LIMIT, delay)
+        else:
+            self._grow(size * spare)
+
+    def _set_ceiling(self, ceiling: float, delay: float) -> None:
+        self._ceiling = min(ceiling, _MAX_LIMIT)
+        self._ceiling_until = time.monotonic() + max(delay, _STALL_INTERVAL)
+
+    def _grow(self, change: float) -> None:
+        if self._waiting or self._limit < _INITIAL_LIMIT:
+            ceiling = self._ceiling if time.monotonic() < self._ceiling_until else _MAX_LIMIT
+            self._limit = max(self._limit, min(self._limit + change, ceiling))
+
     def _learn(self, place: Place, delay: float) -> None:
         """Move the limit towards the size at which the average delay equals the target."""
-        size, deadline, entered, ahead = place
+        size, _, entered, ahead, _ = place
         # Later calls may have shared a batch with this one.
         others = max(ahead, self._in_flight - size)
         before = self._congestion
@@ -138,9 +182,11 @@ class Window:
         slow = before and others <= max(before.ahead / 2, _MIN_LIMIT) and delay > 0.75 * before.delay
         if slow or others < _MIN_LIMIT or delay < self._base:
             self._base = delay
-        self._stalled_since = time.monotonic() if self._waiting else None
-        # The queues of other clients can look like a base delay.
-        target = min(self._target(), max(_QUEUE_DELAY, (deadline - entered) / 2))
+        target = self._target_of(place)
+        if delay <= target / 2:
+            self._fast_entered = max(self._fast_entered, entered)
+        elif _spare_time(place, delay) < 0:
+            self._set_ceiling(2 * (ahead + size) * target / delay, delay)
         change = size * (1 - delay / target)
         self._excess += size / 2 - change
 
@@ -154,8 +200,7 @@ class Window:
         self._congestion = None
         if before and slow:
             self._limit = max(self._limit, before.ahead)
-        if self._waiting or self._limit < _INITIAL_LIMIT:
-            self._limit = min(self._limit + change, _MAX_LIMIT)
+        self._grow(change)
 
     def _schedule_stall_check(self) -> None:
         self._excess = 0
@@ -173,7 +218,7 @@ class Window:
         if stalled and self._congestion and time.monotonic() < self._congested_until:
             self._admit_next()
         elif stalled:
-            self._limit = min(2 * self._limit, _MAX_LIMIT)
+            self._grow(self._limit)
             self._admit_waiting()
         self._schedule_stall_check()
 
@@ -184,12 +229,25 @@ class Window:
     def _admit_next(self) -> None:
         """Admit the first call that has not given up, if there is one."""
         while self._waiting:
-            size, deadline, admitted = self._waiting.popleft()
+            size, deadline, began, admitted = self._waiting.popleft()
             if not admitted.done():
-                admitted.set_result((size, deadline, time.monotonic(), self._in_flight))
+                now = time.monotonic()
+                admitted.set_result((size, deadline, now, self._in_flight, now - began))
                 self._in_flight += size
                 self._resuming += 1
                 return
+
+
+def _timeout_of(place: Place) -> float:
+    """Return the time that a call had when it arrived."""
+    _, deadline, entered, _, waited = place
+    return max(waited + deadline - entered, 1e-9)
+
+
+def _spare_time(place: Place, delay: float) -> float:
+    """Return a share that falls from 1 to 0 at a third of a call's time. After that, it is late."""
+    _, _, _, _, waited = place
+    return 1 - (waited + delay) / (_timeout_of(place) / 3)
 
 
 def _measures_queue(error: BaseException) -> bool:
@@ -198,9 +256,11 @@ def _measures_queue(error: BaseException) -> bool:
     A window learns from no other failure, because an unavailable range is no reason to delay other
     calls.
     """
-    if not isinstance(error, AlmanacError):
-        return False
-    return error.reason in CONCLUSIVE or (error.reason == "unknown_outcome" and error.retry_after is not None)
+    return isinstance(error, AlmanacError) and (error.reason in CONCLUSIVE or _is_queued(error))
+
+
+def _is_queued(error: BaseException | None) -> bool:
+    return isinstance(error, AlmanacError) and error.reason == "unknown_outcome" and error.retry_after is not None
 
 
 def _give_up(admitted: asyncio.Future[Place | None]) -> None:

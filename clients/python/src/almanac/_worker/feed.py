@@ -13,6 +13,8 @@ from almanac._worker.source import Source
 logger = logging.getLogger("almanac")
 
 _SETUP_RETRY_DELAY = 1
+# At this interval, a worker tries again to create a queue for which the cluster has had no room.
+_REFUSED_INTERVAL = 30
 
 
 class Feed:
@@ -23,12 +25,15 @@ class Feed:
         self.paused_until = math.inf
         self.broken = False
         """Whether the application or an operator must act before a poll can succeed."""
+        self.refused = False
+        """Whether the cluster has no room for the source's queue."""
         self._failures = 0
         self._rules: asyncio.Task[None] | None = None
 
-    async def set_up(self) -> None:
+    async def set_up(self, on_refusal: Callable[[AlmanacError], None]) -> None:
         if self.source.prepare:
-            await retry_setup(str(self), self.source.prepare)
+            await retry_setup(str(self), self.source.prepare, on_refusal)
+            self.refused = False
         if self.source.apply_rules:
             self._rules = asyncio.create_task(retry_setup(str(self), self.source.apply_rules))
             await asyncio.wait([self._rules], timeout=RANGE_PATIENCE)
@@ -60,7 +65,14 @@ class Feed:
         return f"{self.source.topic}/{self.source.group}"
 
 
-async def retry_setup(name: str, action: Callable[[], Awaitable[None]]) -> None:
+def is_refusal(error: AlmanacError) -> bool:
+    """Report whether a setup has failed because the cluster has no room for its queue."""
+    return error.reason == "too_large"
+
+
+async def retry_setup(
+    name: str, action: Callable[[], Awaitable[None]], on_refusal: Callable[[AlmanacError], None] | None = None
+) -> None:
     """Wait for a cluster that is down, but fail if the configuration is wrong."""
     while True:
         try:
@@ -69,5 +81,9 @@ async def retry_setup(name: str, action: Callable[[], Awaitable[None]]) -> None:
         except AlmanacError as error:
             if stops_worker(error, polled=False):
                 raise
+            delay = _SETUP_RETRY_DELAY
+            if on_refusal and is_refusal(error):
+                on_refusal(error)
+                delay = _REFUSED_INTERVAL
             logger.warning("The worker of %s retries a failed setup: %s", name, error)
-        await asyncio.sleep(_SETUP_RETRY_DELAY)
+        await asyncio.sleep(delay)

@@ -11,6 +11,7 @@ from almanac._transport.session import Session
 from almanac._worker.feed import Feed
 
 MAX_EVENTS = 1000
+MAX_SOURCES = 10_000
 # Abandoning a poll would strand the events of a response that is in transit, until their deadline.
 # Polls are therefore short enough for a stop to wait for them.
 POLL_WAIT = 1

@@ -12,13 +12,14 @@ from typing import Any
 
 from almanac._core import tracing
 from almanac._core.errors import AlmanacError
+from almanac._core.semaphores import briefly
 from almanac._core.values import Duration, optional_ms
 from almanac._transport.retry import RANGE_PATIENCE
 from almanac._transport.session import Session
 from almanac._worker import executor, signals, suspects
 from almanac._worker.consumer import Consumer, current_handler
 from almanac._worker.feed import Feed
-from almanac._worker.poller import MAX_EVENTS, POLL_WAIT, Poller
+from almanac._worker.poller import MAX_EVENTS, MAX_SOURCES, POLL_WAIT, Poller
 from almanac._worker.slots import Slots
 from almanac._worker.source import Source
 
@@ -30,6 +31,10 @@ _MAX_HELD_PER_SLOT = 4
 _MAX_LATE_PER_SLOT = 8
 # Results in flight occupy the node's memory, so a source that has this much of them gets no polls.
 _MAX_UNSTORED_BYTES = 4 * 1024 * 1024
+# Setups start in order, and only a few at a time. One that waits for an unavailable range holds up
+# a later one for _SETUP_PATIENCE seconds.
+_MAX_CONCURRENT_SETUPS, _SETUP_PATIENCE = 16, 2
+_MAX_LOGGED_NAMES = 10
 _PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
 
 
@@ -61,6 +66,8 @@ class AsyncWorker:
     ) -> None:
         if not isinstance(concurrency, int) or concurrency < 1:
             raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
+        if len(sources) > MAX_SOURCES:
+            raise ValueError(f"a worker can serve {MAX_SOURCES} queues, but has {len(sources)}; start several workers")
         stop_timeout_ms = optional_ms(stop_timeout)
         self._pid = os.getpid()
         self._observers = 0  # the calls of `wait` that report the worker's error, now or later
@@ -130,7 +137,8 @@ class AsyncWorker:
     async def _run(self) -> None:
         tracing.leave_span()  # The worker outlives the span that starts it.
         executor.enlarge()
-        setups = [asyncio.create_task(self._set_up(feed)) for feed in self._consumers]
+        turns = asyncio.Semaphore(_MAX_CONCURRENT_SETUPS)
+        setups = [asyncio.create_task(self._set_up(feed, turns)) for feed in self._consumers]
         try:
             await self._wait_for_setups(setups)
             while not self._slots.stopping.done():
@@ -149,13 +157,19 @@ class AsyncWorker:
             for consumer in self._consumers.values():
                 await consumer.finish()
 
-    async def _set_up(self, feed: Feed) -> None:
+    async def _set_up(self, feed: Feed, turns: asyncio.Semaphore) -> None:
         try:
-            await feed.set_up()
+            async with briefly(turns, _SETUP_PATIENCE):
+                await feed.set_up(partial(self._note_refusal, feed))
         except Exception:
             self._slots.stop()
             raise
         self._slots.changed.set()
+
+    def _note_refusal(self, feed: Feed, error: AlmanacError) -> None:
+        feed.refused = True
+        if all(each.refused for each in self._consumers):
+            raise error
 
     async def _wait_for_setups(self, setups: Sequence[asyncio.Task[None]]) -> None:
         """Keep the fastest source from overtaking the earlier ones, unless they are unavailable."""
@@ -197,7 +211,8 @@ class AsyncWorker:
             await asyncio.sleep(_PAUSE_CHECK_INTERVAL)
             return
         snoozes = []
-        failures: dict[AlmanacError, list[Feed]] = {}  # The sources of a failed request share one error.
+        # The sources of a failed request share one error, and an outage can give each its own.
+        failures: dict[object, tuple[AlmanacError, list[Feed]]] = {}
         try:
             # The deadlines may begin at once, and run while a slow link delays the response.
             since = time.monotonic()
@@ -205,13 +220,14 @@ class AsyncWorker:
             for feed, result in polled.items():
                 if isinstance(result, AlmanacError):
                     feed.note_failure(result)
-                    failures.setdefault(result, []).append(feed)
+                    cause = result.reason if result.reason == "unavailable" else result
+                    failures.setdefault(cause, (result, []))[1].append(feed)
                 else:
                     feed.note_success()
                     snoozes += self._consumers[feed].start(result, since)
         finally:
             asyncio.gather(*snoozes, return_exceptions=True).add_done_callback(lambda _: registration.set_result(None))
-        for error, failed in failures.items():
+        for error, failed in failures.values():
             if all(feed.broken for feed in self._consumers):
                 raise error
             if not self._slots.stopping.done():
@@ -219,4 +235,6 @@ class AsyncWorker:
 
 
 def _names(feeds: Iterable[Feed]) -> str:
-    return ", ".join(map(str, feeds))
+    names = list(map(str, feeds))
+    more = len(names) - _MAX_LOGGED_NAMES
+    return ", ".join(names[:_MAX_LOGGED_NAMES]) + (f" and {more} more" if more > 0 else "")
