@@ -184,23 +184,7 @@ func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count
 
 // NestedBytes estimates the memory for the nested messages and list elements of a decoded message.
 // A handler reserves it for a part of a stream's message that it keeps after its next receive.
-func NestedBytes(m proto.Message) int { return decodedMessageBytes * countDecoded(m.ProtoReflect()) }
-
-// countDecoded is like countMessages, for a decoded message.
-func countDecoded(m protoreflect.Message) (count int) {
-	for f, v := range m.Range {
-		switch {
-		case f.IsMap():
-			count += v.Map().Len()
-		case f.IsList():
-			list := v.List()
-			count += list.Len()
-			for i := 0; i < list.Len() && f.Message() != nil; i++ {
-				count += countDecoded(list.Get(i).Message())
-			}
-		case f.Message() != nil:
-			count += 1 + countDecoded(v.Message())
-		}
-	}
-	return count
+func NestedBytes(m proto.Message) int {
+	encoded, _ := proto.Marshal(m) // It was decoded, so it is valid. Reflection would be much slower.
+	return decodedMessageBytes * countMessages(encoded, m.ProtoReflect().Descriptor(), 0).all
 }
