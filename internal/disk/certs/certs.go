@@ -38,6 +38,8 @@ const (
 type Dir struct {
 	Path string
 	Now  func() time.Time
+	// ClusterTimes is set on a node, and returns the results of Times. Now must return the first.
+	ClusterTimes func() (now, cluster time.Time)
 }
 
 // Set holds what was loaded from a certificate directory: the trusted CAs, and the certificate and
@@ -152,10 +154,15 @@ func (d Dir) loadPair(s *Set) error {
 				pairFile)
 	}
 	s.Pair.Leaf = chain[0]
-	if err := checkValidity(chain[0], path, d.Now()); err != nil {
+	return d.AtEitherTime(func(at time.Time) error { return s.checkPair(chain, path, at) })
+}
+
+// checkPair verifies the set's own certificate chain, which was read from path, and sets NotAfter.
+func (s *Set) checkPair(chain []*x509.Certificate, path string, now time.Time) (err error) {
+	if err := checkValidity(chain[0], path, now); err != nil {
 		return err
 	}
-	if s.NotAfter, err = s.validUntil(chain, d.Now()); err != nil {
+	if s.NotAfter, err = s.validUntil(chain, now); err != nil {
 		return fault.Wrap(fault.Invalid, err, "the certificate in %s was not issued by any CA in %s",
 			path, authorityFile).
 			WithRemedy(
@@ -196,6 +203,11 @@ func checkValidity(c *x509.Certificate, path string, now time.Time) error {
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
+
+// Verify is like Set.Verify, but accepts a chain that is valid at either of the Times.
+func (d Dir) Verify(s *Set, chain []*x509.Certificate) error {
+	return d.AtEitherTime(func(at time.Time) error { return s.Verify(chain, at) })
+}
 
 // Verify returns an error if a certificate chain does not lead to one of the trusted CAs.
 func (s *Set) Verify(chain []*x509.Certificate, now time.Time) error {

@@ -79,7 +79,7 @@ func (d Dir) issueNode(to string, hosts []string) error {
 
 // EnsureNode ensures that the directory has a node certificate signed with ca.key. It issues a new
 // certificate if the current certificate:
-//   - is invalid or expires soon,
+//   - is invalid or expires soon, at either of the Times,
 //   - lacks one of the hosts, or
 //   - was issued by another CA.
 //
@@ -98,7 +98,10 @@ func (d Dir) EnsureNode(hosts ...string) error {
 			WithRemedy("replace %s with the key of the issuing CA, or delete that key file", authorityKeyFile)
 	}
 	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && d.issuedBy(ca) {
-		if expiry := set.Pair.Leaf.NotAfter; expiry.Sub(d.Now()) > renewBefore || !expiry.Before(ca.cert.NotAfter) {
+		now, cluster := d.Times()
+		leaf := set.Pair.Leaf
+		lasts := leaf.NotAfter.Sub(cluster) > renewBefore || !leaf.NotAfter.Before(ca.cert.NotAfter)
+		if lasts && !now.Before(leaf.NotBefore) {
 			return nil
 		}
 	}
@@ -126,7 +129,7 @@ func (d Dir) hasReplacement(ca *issuer) bool {
 	// If the certificate's CA is missing from ca.crt, there are two possible causes: the CA was
 	// removed, or it has not been added yet. If tls.crt is newer than ca.crt, assume that the CA
 	// will be added.
-	return ca.trusted.Verify(chain, d.Now()) == nil || d.newer(pairFile, authorityFile)
+	return d.Verify(ca.trusted, chain) == nil || d.newer(pairFile, authorityFile)
 }
 
 // newer reports whether file a was modified after file b.
@@ -156,17 +159,18 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 			to, old[0].Subject.CommonName).
 			WithRemedy("move that directory elsewhere first")
 	}
-	now := d.Now()
-	if err := checkValidity(ca.cert, filepath.Join(d.Path, authorityFile), now); err != nil {
+	caPath := filepath.Join(d.Path, authorityFile)
+	if err := d.AtEitherTime(func(at time.Time) error { return checkValidity(ca.cert, caPath, at) }); err != nil {
 		return err // a certificate signed by this CA would be invalid too
 	}
 	key, text, err := newKey()
 	if err != nil {
 		return err
 	}
+	now, cluster := d.Times()
 	c := &x509.Certificate{
 		Subject:   pkix.Name{CommonName: name},
-		NotBefore: now.Add(-backdate), NotAfter: now.AddDate(pairYears, 0, 0),
+		NotBefore: now.Add(-backdate), NotAfter: cluster.AddDate(pairYears, 0, 0),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: uses, BasicConstraintsValid: true,
 	}
 	if c.NotAfter.After(ca.cert.NotAfter) {
@@ -183,7 +187,7 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 	// A CA that was created by another tool may restrict which certificates it can sign. Verify the
 	// new certificate, so that an invalid certificate never replaces a working one.
 	if err == nil {
-		err = ca.trusted.Verify([]*x509.Certificate{cert}, now)
+		err = d.Verify(ca.trusted, []*x509.Certificate{cert})
 	}
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "the CA whose key is in %s cannot issue the requested certificate",

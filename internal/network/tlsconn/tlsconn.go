@@ -75,7 +75,9 @@ type Conn struct {
 
 	layer        *Layer
 	verifiedWith *certs.Set // the CAs that last verified the peer's certificate; guarded by layer.mu
-	// expires is when the other end's certificate chain expires; zero if it presented none.
+	// chains are the verified paths from the other end's certificate to a CA.
+	chains [][]*x509.Certificate
+	// expires is when the last of the chains expires; zero if there is none.
 	expires  time.Time
 	rejected atomic.Bool
 }
@@ -122,7 +124,7 @@ func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocols ...string
 		c.ClientAuth = tls.VerifyClientCertIfGiven
 	}
 	c.VerifyConnection = func(state tls.ConnectionState) error { return clientAuth.check(state.PeerCertificates) }
-	encrypted, err := s.handshake(context.Background(), set, tls.Server(conn, c))
+	encrypted, err := s.handshake(context.Background(), set, conn, c, tls.Server)
 	if err == nil {
 		encrypted.Offered = offered
 	}
@@ -182,13 +184,13 @@ func (s *Layer) dial(ctx context.Context, addr string, anyHost bool) (*Conn, err
 	c.RootCAs, c.ServerName, c.InsecureSkipVerify = set.Pool(), host, anyHost
 	c.VerifyConnection = func(state tls.ConnectionState) error {
 		if anyHost { // crypto/tls has verified nothing
-			if err := set.Verify(state.PeerCertificates, s.dir.Now()); err != nil {
+			if err := s.dir.Verify(set, state.PeerCertificates); err != nil {
 				return err
 			}
 		}
 		return Nodes.check(state.PeerCertificates)
 	}
-	encrypted, err := s.handshake(ctx, set, tls.Client(conn, c))
+	encrypted, err := s.handshake(ctx, set, conn, c, tls.Client)
 	if err != nil {
 		_ = conn.Close()
 	}
@@ -244,12 +246,20 @@ func (s *Layer) config(set *certs.Set, protocols ...string) *tls.Config {
 	}
 }
 
-func (s *Layer) handshake(ctx context.Context, set *certs.Set, t *tls.Conn) (*Conn, error) {
-	c := &Conn{Conn: t, layer: s, verifiedWith: set}
-	if err := t.HandshakeContext(ctx); err != nil {
+// handshake encrypts conn. `role` is tls.Server or tls.Client.
+func (s *Layer) handshake(
+	ctx context.Context, set *certs.Set, conn net.Conn, config *tls.Config, role func(net.Conn, *tls.Config) *tls.Conn,
+) (*Conn, error) {
+	c := &Conn{layer: s, verifiedWith: set}
+	s.verifyAtEitherTime(config, c)
+	c.Conn = role(conn, config)
+	if err := c.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}
-	c.expires = expiry(t.ConnectionState().VerifiedChains)
+	if c.chains == nil {
+		c.chains = c.ConnectionState().VerifiedChains
+	}
+	c.expires = expiry(c.chains)
 	s.mu.Lock()
 	s.open[c] = struct{}{}
 	s.mu.Unlock()
@@ -261,7 +271,6 @@ func (s *Layer) handshake(ctx context.Context, set *certs.Set, t *tls.Conn) (*Co
 // the previous one and returns an error. The new ca.crt takes effect even then.
 func (s *Layer) Reload() error {
 	set, err := s.dir.Reload(s.set.Load())
-	now := s.dir.Now()
 	s.set.Store(set)
 	var untrusted []*Conn
 	s.mu.Lock()
@@ -270,7 +279,7 @@ func (s *Layer) Reload() error {
 			continue
 		}
 		c.verifiedWith = set
-		if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 && set.Verify(chain, now) != nil {
+		if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 && s.dir.Verify(set, chain) != nil {
 			untrusted = append(untrusted, c)
 		}
 	}
