@@ -314,6 +314,7 @@ func (o *Oracle) step(by time.Duration) {
 	o.time.slewToward(0, o.now)
 	o.time.us += by.Microseconds()
 	o.proposed = o.bound // the proposed upper bound on timestamps is now too low, so allow a new proposal
+	o.skips.add(by.Milliseconds(), o.now)
 	o.counters.Steps++
 	o.counters.SteppedBy += by
 	o.emit(Event{Kind: SteppedForward, By: by})

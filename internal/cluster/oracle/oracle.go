@@ -133,6 +133,7 @@ type Oracle struct {
 	maxLag            time.Duration
 	roundsBehind      int // consecutive clock polls that found the oracle's time too far behind
 	transferRequested bool
+	skips             recentSkips
 
 	ready   bool
 	readyAt clock.Mono     // when this node applied the first entry of its term
@@ -195,6 +196,7 @@ func (o *Oracle) StepDown() {
 	o.ready, o.waiting, o.serving, o.anchored, o.transferRequested = false, false, false, false, false
 	o.roundsBehind, o.retiringUntil, o.events = 0, 0, nil
 	o.round = round{}
+	o.skips = recentSkips{}
 }
 
 // Sampled gives the oracle a reading of a voter's wall clock. The argument `now` is when the
@@ -270,6 +272,9 @@ func (o *Oracle) endWait() {
 		o.proposed = o.bound
 		o.counters.Continued++
 		o.emit(Event{Kind: ContinuedFromBound, By: jump})
+	}
+	if o.bound != 0 {
+		o.skips.add(o.time.ms(o.now)-o.floor.Millis(), o.now)
 	}
 	o.serving = true
 	o.emit(Event{Kind: Serving, By: o.now.Sub(o.readyAt)})

@@ -148,13 +148,16 @@ type Status struct {
 
 	at          clock.Mono
 	sampleDelay time.Duration
+	skippedMS   int64 // see recentSkips
 }
 
 // MedianClock returns bounds on the median of the voters' wall clocks at the given time, in Unix
-// milliseconds. The oracle must have set its time.
+// milliseconds. The lower bound excludes the jumps that have not lasted yet (T6). The oracle must
+// have set its time.
 func (s *Status) MedianClock(now clock.Mono) (earliestMS, latestMS int64) {
-	earliestMS = s.TimeMS + (now.Sub(s.at) - s.Ahead).Milliseconds()
-	return earliestMS, earliestMS + s.sampleDelay.Milliseconds()
+	medianMS := s.TimeMS + (now.Sub(s.at) - s.Ahead).Milliseconds()
+	lastingMS := s.TimeMS + now.Sub(s.at).Milliseconds() - s.skippedMS
+	return min(medianMS, lastingMS), medianMS + s.sampleDelay.Milliseconds()
 }
 
 // Status returns the current state. The slices belong to the caller.
@@ -165,6 +168,7 @@ func (o *Oracle) Status(now clock.Mono) Status {
 		_, corrected := o.time.elapsed(o.now)
 		s.TimeMS, s.Ahead = o.time.ms(o.now), o.time.offset-corrected
 		s.at, s.sampleDelay = o.now, o.round.maxDelay
+		s.skippedMS = o.skips.at(o.now)
 		s.Disputed = o.medianDisputed()
 	}
 	if o.ready {

@@ -22,6 +22,7 @@ const (
 type histories struct {
 	*term
 	raising map[base.RangeID]bool
+	lead    base.Lead // keeps a jump of the cluster's time from shortening the history (T6)
 }
 
 // raisingIn reports whether the GC threshold of any range in keyspace k is being raised.
@@ -34,20 +35,34 @@ func (t *histories) raisingIn(k base.KeyspaceID) bool {
 	return false
 }
 
+// localTimeMS estimates the cluster's time without a request.
+func (t *histories) localTimeMS() int64 {
+	ms := t.opts.Store.Clock().WallMS()
+	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Oracle != nil {
+		return max(ms, v.Oracle.TimeMS)
+	}
+	return ms
+}
+
 func (t *histories) raise(pass *allocator.Pass) {
 	// Do not raise GC thresholds while a catalogue write is in flight, because that write may be
 	// changing a keyspace's policy to keep more history.
-	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 {
+	if t.writing || len(pass.Aged(t.localTimeMS(), base.Lead{})) == 0 {
 		return
 	}
-	// The first call of pass.Aged, above, was only a cheap check against the local clock. Repeat it
+	// The first call of pass.Aged, above, was only a cheap check against the local time. Repeat it
 	// with the timestamp oracle's time, which may cost a remote request.
 	nowMS := t.opts.Store.Timestamps().OracleTime()
-	for _, d := range pass.Aged(nowMS) {
+	median, _ := t.opts.Store.MedianClock()
+	if nowMS != 0 {
+		t.lead = t.lead.Updated(nowMS, median.EarliestMS)
+	}
+	for _, d := range pass.Aged(nowMS, t.lead) {
 		if t.raising[d.Range] {
 			continue
 		}
-		body := &command.SetGCThreshold{Span: d.Span, GCThreshold: base.TimestampAt(nowMS - d.Keeps)}
+		threshold := base.TimestampAt(t.lead.ClockFor(nowMS, d.Keeps) - d.Keeps)
+		body := &command.SetGCThreshold{Span: d.Span, GCThreshold: threshold}
 		env, err := command.Encode(command.Header{
 			Kind: command.KindSetGCThreshold, SpanEpoch: d.SpanEpoch, Time: base.TimestampAt(nowMS),
 		}, body)

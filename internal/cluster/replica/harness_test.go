@@ -213,6 +213,9 @@ type fakeEnv struct {
 	released [][]byte
 	fatal    error
 
+	medianMS       int64 // 0 means that the clocks agree with the oracle
+	medianReported bool
+
 	busy      bool           // ClaimSplit is refused
 	removed   bool           // the new range's replica was
 	split     *command.State // with which it begins
@@ -233,6 +236,12 @@ func (e *fakeEnv) Timestamps(_ base.RangeID, n int, token uint64) {
 }
 func (e *fakeEnv) OracleAnchor() (int64, clock.Mono, bool) {
 	return e.anchorMS, e.anchorAt, e.anchorMS != 0
+}
+func (e *fakeEnv) MedianClock() (int64, bool) {
+	if e.medianMS == 0 {
+		return base.MaxTimestamp.Millis(), true
+	}
+	return e.medianMS, e.medianReported
 }
 func (e *fakeEnv) Samples(base.RangeID, []base.NodeID)          { e.samples++ }
 func (e *fakeEnv) SendSession(_ base.RangeID, o dispatch.Batch) { e.outs = append(e.outs, o) }

@@ -39,6 +39,8 @@ type leaderState struct {
 	lastSplit     uint64 // index of the last split appended in this term
 	groupsIndex   uint64 // see Visible.GroupsIndex
 	beganMS       int64  // the range's replicated clock, in ms, at the start of this leadership
+	// lead is the lead that the range will have once it has applied its log; see recordLead.
+	lead base.Lead
 
 	lazy         lazyQueue
 	inFlight     inFlightCommands
@@ -79,6 +81,7 @@ type leaderState struct {
 // reads (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
+	l.lead = r.state.Lead
 	if len(r.partitions) > 0 {
 		l.events = dispatch.New(r.opts.Dispatch)
 	}

@@ -87,6 +87,9 @@ type Env interface {
 	// OracleAnchor returns the most recent clock reading that this node has received from the
 	// timestamp oracle. It also returns the local time at which that reading arrived.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
+	// MedianClock returns a lower bound on the median of the voters' wall clocks, in Unix
+	// milliseconds. It is only a guess unless placement has reported it.
+	MedianClock() (earliestMS int64, reported bool)
 	// Samples asks the given nodes for their wall-clock time. The replica receives the responses in
 	// its mailbox, as ClockSample items.
 	Samples(r base.RangeID, nodes []base.NodeID)

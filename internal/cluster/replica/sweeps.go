@@ -31,6 +31,9 @@ const (
 	// sweepDelayMS is the longest delay between a change to a partition and the partition's next
 	// retention check.
 	sweepDelayMS = 60_000
+	// leadCheckMS is the longest interval between retention checks while the range has a lead,
+	// because the end of that lead can make data expire.
+	leadCheckMS = 600_000
 )
 
 // next implements duty.
@@ -59,6 +62,10 @@ func (s *sweeps) run(now clock.Mono) {
 	if s.nextMS == 0 || nowMS < s.nextMS {
 		return
 	}
+	if l.leadUnrecordable(nowMS) {
+		s.nextMS = nowMS + minSweepMS
+		return
+	}
 	sweep, err := s.checkPartitions(nowMS)
 	if err != nil {
 		l.failTimelineRead(err)
@@ -77,17 +84,21 @@ func (s *sweeps) run(now clock.Mono) {
 // data to delete.
 func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	r, found, checked := s.leader.r, &timeline.Sweep{}, 0
+	lead := s.leader.remainingLead(nowMS)
 	s.nextMS = 0
 	for i, at := range s.at {
 		if at != 0 && at <= nowMS && checked < maxPartitionsPerSweep {
 			checked++
 			id := r.partitions[i]
-			next, err := timeline.NextSweep(r.opts.Engine, id, r.state.FeatureLevel, &r.state.Policy, nowMS)
+			next, err := timeline.NextSweep(r.opts.Engine, id, r.state.FeatureLevel, &r.state.Policy, nowMS, lead)
 			if err != nil {
 				return nil, err
 			}
 			if next != 0 && next <= nowMS {
 				found.Partitions = append(found.Partitions, id)
+			}
+			if lead.MS != 0 {
+				next = min(next, nowMS+leadCheckMS)
 			}
 			if at = next; at != 0 {
 				at = max(at, nowMS+minSweepMS)

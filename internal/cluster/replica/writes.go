@@ -147,6 +147,9 @@ func (r *Replica) busy() *fault.Error {
 // Some commands need only the current time, not a write timestamp. They use ts as the current time.
 func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.endTimestampRetry(p)
+	if ts != 0 && l.events != nil {
+		l.recordLead(ts)
+	}
 	if p.needsTimestamp {
 		command.SetTimestamp(p.Envelope, ts)
 	}

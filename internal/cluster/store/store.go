@@ -193,7 +193,8 @@ type Store struct {
 	features replica.Features
 	informed atomic.Bool             // a heartbeat response has named the feature level
 	learned  atomic.Pointer[learned] // nil until the first heartbeat response
-	outageAt atomic.Int64            // a clock.Mono; see lastOutage
+	median   atomic.Pointer[medianReport]
+	outageAt atomic.Int64 // a clock.Mono; see lastOutage
 	lease    nodeLease
 	reads    reads
 	scans    *semaphore.Weighted
@@ -294,6 +295,8 @@ type Cluster struct {
 	SnapshotRate uint64       // snapshot rate limit in bytes per second, per node and direction; 0 means none
 	Lease        *Lease       // a new lease for this node; nil if none was granted
 	Quotas       *wire.Quotas // nil means no change
+	// Clock is the median wall clock, or nil if placement does not know it.
+	Clock *wire.MedianClock
 	// Members lists all nodes of the cluster. An empty list means no change.
 	Members []base.NodeID
 	// LowDisk lists the live nodes that are low on disk space, and Silent those that send no
@@ -315,6 +318,9 @@ func (s *Store) Learn(c Cluster) {
 		s.informed.Store(true)
 	}
 	s.noteContact(c)
+	if c.Clock != nil {
+		s.learnMedian(*c.Clock)
+	}
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy()
 	s.backups.Tidy()

@@ -31,7 +31,7 @@ type Aged struct {
 // Aged returns the ranges in this planning pass that hold more MVCC history than their keyspace's
 // policy requires. It omits a range if less than a quarter of the range's history could be dropped.
 // Otherwise the GC threshold of an idle range would be updated over and over.
-func (p *Pass) Aged(nowMS int64) (list []Aged) {
+func (p *Pass) Aged(nowMS int64, lead base.Lead) (list []Aged) {
 	for d := range each(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
 		if k == nil || k.History == catalogue.HistoryForever {
@@ -47,7 +47,7 @@ func (p *Pass) Aged(nowMS int64) (list []Aged) {
 		if k.History == catalogue.HistoryAuto {
 			keeps = autoKeeps(d.leader.Old, d.leader.Live, p.crowded(d.RangeDescriptor))
 		}
-		if has := nowMS - d.leader.GCThreshold.Millis(); has-keeps >= has/4 {
+		if has := lead.ClockFor(nowMS, keeps) - d.leader.GCThreshold.Millis(); has-keeps >= has/4 {
 			list = append(list, Aged{d.RangeDescriptor, d.leader.node, keeps})
 		}
 	}

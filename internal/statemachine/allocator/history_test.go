@@ -13,9 +13,8 @@ import (
 
 const hourMS = 3600 * 1000
 
-// aged returns what a range keeps if its horizon should rise, and 0 if not. It has three replicas,
-// and node 1 orders it.
-func aged(t *testing.T, h catalogue.History, r Replica, nowMS int64, disk Capacity) int64 {
+// viewWithHistory returns a view of one range. It has three replicas, and node 1 leads it.
+func viewWithHistory(t *testing.T, h catalogue.History, r Replica, disk Capacity) *View {
 	v := view(t, 3, 1, 2, 3)
 	k := catalogue.Keyspace{ID: 7, Name: "k", History: h}
 	if err := v.Catalogue.Put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)); err != nil {
@@ -25,11 +24,29 @@ func aged(t *testing.T, h catalogue.History, r Replica, nowMS int64, disk Capaci
 	v.Nodes[3].Capacity = disk
 	r.Range, r.IsLeader, r.Term, r.SpanEpoch = 7, true, 1, 1
 	v.set(1, r)
-	list := v.Pass(minute).Aged(nowMS)
+	return v
+}
+
+// aged returns what a range keeps if its horizon should rise, and 0 if not.
+func aged(t *testing.T, h catalogue.History, r Replica, nowMS int64, disk Capacity) int64 {
+	list := viewWithHistory(t, h, r, disk).Pass(minute).Aged(nowMS, base.Lead{})
 	if len(list) == 0 {
 		return 0
 	}
 	return list[0].Keeps
+}
+
+func TestAgedIgnoresJumpOfClusterTime(t *testing.T) {
+	const jumpedTo = 1000 * hourMS
+	lead := base.Lead{MS: 100 * hourMS, SinceMS: jumpedTo}
+	r := Replica{Old: 1 << 40, GCThreshold: base.TimestampAt(jumpedTo - lead.MS - 30*hourMS)}
+	v := viewWithHistory(t, 30*hourMS, r, Capacity{})
+	if list := v.Pass(minute).Aged(jumpedTo+hourMS, lead); len(list) != 0 {
+		t.Errorf("the jump has aged %v", list)
+	}
+	if list := v.Pass(minute).Aged(jumpedTo+11*hourMS, lead); len(list) != 1 {
+		t.Error("the history does not age after the jump")
+	}
 }
 
 func TestAged(t *testing.T) {

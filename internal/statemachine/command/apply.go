@@ -45,7 +45,7 @@ func (a *application) commit() mvcc.Commit {
 func (a *application) eventEnv() timeline.Env {
 	st := a.state
 	env := timeline.NewEnv(a.view, st.Clock, &st.Policy, st.FeatureLevel, st.Locks > 0)
-	return env.ReportingUnblocked(a.Effects.unblocked())
+	return env.WithLead(st.Lead).ReportingUnblocked(a.Effects.unblocked())
 }
 
 // Local holds the inputs of Apply that are specific to one replica. These inputs never affect the

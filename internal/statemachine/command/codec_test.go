@@ -184,6 +184,7 @@ func drawState(t *rapid.T) *State {
 		GCThreshold: drawStamp(t, "horizon"), Bound: drawStamp(t, "bound"),
 		FeatureLevel: rapid.Uint32Range(0, Level).Draw(t, "feature level"),
 		Policy:       drawPolicy(t),
+		Lead:         drawLead(t),
 		Live:         rapid.Int64().Draw(t, "live"), LiveEpoch: rapid.Uint64().Draw(t, "live epoch"),
 		Old: rapid.Int64().Draw(t, "old"), OldEpoch: rapid.Uint64().Draw(t, "old epoch"),
 		Locks: rapid.Uint64().Draw(t, "locks"), Closing: rapid.Bool().Draw(t, "closing"),

@@ -56,6 +56,7 @@ type State struct {
 	Bound         base.Timestamp       // the oracle issues no timestamps beyond this limit; system range only (T3)
 	FeatureLevel  uint32
 	Policy        base.TopicPolicy // policy of the range's topic, if it has one
+	Lead          base.Lead        // how far Clock is ahead of real time; only in a topic's range (T6)
 	Live          int64            // size of the keys and their newest values, in bytes; see CountLive
 	// LiveEpoch is the value that Descriptor.SpanEpoch had when Live was measured. If the span
 	// epoch has changed since then, Live is inexact.

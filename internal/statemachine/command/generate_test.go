@@ -151,6 +151,11 @@ func drawEvent(t *rapid.T) timeline.NewEvent {
 	return e
 }
 
+func drawLead(t *rapid.T) base.Lead {
+	ms := rapid.Int64Range(0, base.MaxTimestamp.Millis())
+	return base.Lead{MS: ms.Draw(t, "lead"), SinceMS: ms.Draw(t, "since")}
+}
+
 func drawPolicy(t *rapid.T) base.TopicPolicy { return rapid.Make[base.TopicPolicy]().Draw(t, "policy") }
 
 func drawRequest(t *rapid.T) base.RequestID {
@@ -334,6 +339,8 @@ func drawBody(t *rapid.T, k Kind) any {
 			Key: drawPoint(t).Start, Right: base.RangeID(rapid.Uint64().Draw(t, "right")),
 			ConfigEpoch: rapid.Uint64().Draw(t, "epoch"),
 		}
+	case KindSetLead:
+		return &SetLead{Lead: drawLead(t)}
 	case KindCountLive:
 		return &CountLive{Missing: rapid.Int64().Draw(t, "missing")}
 	case KindSetPolicy:

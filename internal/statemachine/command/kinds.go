@@ -51,6 +51,7 @@ const (
 	KindAssign         Kind = 45
 	KindTombstones     Kind = 46
 	KindRecords        Kind = 47
+	KindSetLead        Kind = 48
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -144,6 +145,8 @@ var kinds = [...]kind{
 	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive,
 		applyCountLive),
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
+	KindSetLead: withBody(kind{name: "lead of the clock", internal: true, loads: true, level: LeadLevel},
+		encodeSetLead, decodeSetLead, applySetLead),
 	KindSweep: withBody(kind{
 		name: "sweep", raisesClock: true, internal: true,
 	}, encodeSweep, decodeSweep, applySweep),

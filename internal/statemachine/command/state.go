@@ -38,7 +38,8 @@ const (
 	tagFrozenFor     = 20
 	tagMergedAt      = 21
 	tagSpanLocks     = 22
-	lastTag          = tagSpanLocks
+	tagLead          = 23
+	lastTag          = tagLead
 )
 
 // EncodeState encodes the state of a range and appends it to b.
@@ -73,6 +74,9 @@ func EncodeState(b []byte, st *State) []byte {
 	b = appendField(b, tagMergedAt, st.MergedAt)
 	if !st.SpanLocks.Empty() {
 		b = appendSized(append(b, tagSpanLocks), st.SpanLocks.Append)
+	}
+	if st.Lead != (base.Lead{}) {
+		b = appendSized(append(b, tagLead), func(b []byte) []byte { return appendLead(b, st.Lead) })
 	}
 	return append(b, st.Unknown...)
 }
@@ -166,6 +170,8 @@ func (st *State) setField(tag uint64, value []byte) error {
 		st.MergedAt = d.Uvarint()
 	case tagSpanLocks:
 		st.SpanLocks = mvcc.ReadSpanLocks(&d)
+	case tagLead:
+		st.Lead = readLead(&d)
 	case tagGaps:
 		if gaps := Gaps(codec.List(&d, 2, ReadGap)); len(gaps) > 0 {
 			st.Gaps = &gaps

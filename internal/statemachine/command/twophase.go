@@ -299,6 +299,7 @@ func (a application) transactions() *twophase.Range {
 		View:          a.view,
 		Span:          st.Descriptor.Span,
 		Clock:         st.Clock,
+		Lead:          st.Lead,
 		FeatureLevel:  st.FeatureLevel,
 		LastTimestamp: &st.LastTimestamp,
 		Locks:         &st.Locks,

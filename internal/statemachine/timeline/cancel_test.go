@@ -119,7 +119,7 @@ func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
 		if s, _, err := Status(v, testPartition, 1, 101); err != nil || s.Lag != want {
 			t.Errorf("%d events wait for the group, %v; want %d", s.Lag, err, want)
 		}
-		next, err := NextSweep(v, testPartition, Level, &limits, 101)
+		next, err := NextSweep(v, testPartition, Level, &limits, 101, base.Lead{})
 		if err != nil || (next == 101) != (want > 0) {
 			t.Errorf("the next sweep is due at %d, %v", next, err)
 		}

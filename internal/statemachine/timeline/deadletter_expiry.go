@@ -14,7 +14,7 @@ func (s *sweeper) expireDeadLetters(g *Group) error {
 		if err != nil {
 			return false, err
 		}
-		if d.DiedMS+g.Policy.DeadRetentionMS > s.clockMS || s.budgetSpent() {
+		if s.lead.Expiry(d.DiedMS, g.Policy.DeadRetentionMS) > s.clockMS || s.budgetSpent() {
 			return false, nil
 		}
 		if err := s.p.indexCopy(s.v, g.Group, number, &d.Event, false); err != nil {
@@ -56,7 +56,7 @@ func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 			if err != nil {
 				return false, err
 			}
-			if end := d.DiedMS + g.Policy.DeadRetentionMS; atMS == 0 || end < atMS {
+			if end := l.lead.Expiry(d.DiedMS, g.Policy.DeadRetentionMS); atMS == 0 || end < atMS {
 				atMS = end
 			}
 			return false, nil

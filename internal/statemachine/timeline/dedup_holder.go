@@ -164,7 +164,7 @@ func (e *editor) releaseID(name jobName, pos base.Position, ev *Event) error {
 	if !e.rules.keyedIDs || name.id == "" {
 		return nil
 	}
-	entry, taken, err := e.p.findID(e.v, e.meta.Buckets, e.clockMS, name)
+	entry, taken, err := e.reservation(name)
 	if err != nil {
 		return err
 	}
@@ -199,7 +199,7 @@ func (e *editor) forgetOrigin(cancel *Ref) error {
 	if !cancel.Undoes || !e.rules.keyedIDs {
 		return nil
 	}
-	entry, taken, err := e.p.findID(e.v, e.meta.Buckets, e.clockMS, cancel.name())
+	entry, taken, err := e.reservation(cancel.name())
 	if err != nil {
 		return err
 	}

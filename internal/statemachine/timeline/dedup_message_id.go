@@ -265,7 +265,7 @@ func (a *publisher) findTaken(events []NewEvent) error {
 		a.taken = make(map[jobName]takenID, len(a.names))
 	}
 	clear(a.taken) // All partitions of a command use the same map.
-	return a.p.findIDs(a.v, a.meta.Buckets, a.clockMS, a.names, a.taken)
+	return a.findReserved(a.names, a.taken)
 }
 
 // take marks a name as used by an event until the time freeMS, by creating a deduplication entry.
@@ -375,7 +375,7 @@ func (e *editor) dropPassedBuckets(groups []Group) error {
 		return err
 	}
 	return e.p.eachBucket(e.v, func(first bucket) (next bucket, err error) {
-		if needed := bucketAt(first.level, min(neededMS, e.clockMS)); first.number < needed.number {
+		if needed := bucketAt(first.level, max(0, min(neededMS, e.idClockMS()))); first.number < needed.number {
 			err = e.deleteBucketsBefore(needed)
 		}
 		return first.nextLevel(), err

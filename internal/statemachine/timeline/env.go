@@ -10,6 +10,7 @@ import (
 type Env struct {
 	v            storage.View
 	clockMS      int64
+	lead         base.Lead // see WithLead
 	policy       *base.TopicPolicy
 	rules        rules
 	mayHaveLocks bool
@@ -22,6 +23,12 @@ type Env struct {
 // transactions only if mayHaveLocks is set.
 func NewEnv(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, level uint32, mayHaveLocks bool) Env {
 	return Env{v: v, clockMS: clock.Millis(), policy: policy, rules: rulesAt(level), mayHaveLocks: mayHaveLocks}
+}
+
+// WithLead returns an environment in which a jump of the range clock makes no data expire early.
+func (e Env) WithLead(lead base.Lead) Env {
+	e.lead = lead
+	return e
 }
 
 // ReportingUnblocked returns an environment whose commands append the ordering keys that they

@@ -23,6 +23,7 @@ type waitingWorld struct {
 	v      storage.View
 	nowMS  int64
 	policy base.TopicPolicy
+	lead   base.Lead
 
 	workflows bool   // the range has reached UnreadSignalsLevel
 	level     uint32 // overrides the feature level unless it is 0
@@ -42,7 +43,7 @@ func (w *waitingWorld) env() Env {
 	if w.workflows {
 		level = UnreadSignalsLevel
 	}
-	return NewEnv(w.v, at(w.nowMS), &w.policy, cmp.Or(w.level, level), true)
+	return NewEnv(w.v, at(w.nowMS), &w.policy, cmp.Or(w.level, level), true).WithLead(w.lead)
 }
 
 func (w *waitingWorld) check(err error) {
@@ -83,7 +84,7 @@ func (w *waitingWorld) answer(p base.Position, kind FailureKind) {
 func (w *waitingWorld) pass(ms int64) {
 	w.nowMS += ms
 	for range 1000 {
-		next, err := NextSweep(w.v, testPartition, WaitingLevel, &w.policy, w.nowMS)
+		next, err := NextSweep(w.v, testPartition, WaitingLevel, &w.policy, w.nowMS, w.lead)
 		w.check(err)
 		if next == 0 || next > w.nowMS {
 			return

@@ -39,7 +39,7 @@ func (s recordSweep) beforeRetention() error {
 // large, it also deletes those that ended before the given time.
 func (s recordSweep) expire(evictBeforeMS int64) error {
 	return s.walk(indexByEnd, func(ms int64) bool {
-		x := s.meta.expiry(s.policy, s.groups, s.clockMS)
+		x := s.expiry(s.groups)
 		return ms <= x.beforeMS || (x.surplusBytes > 0 && ms < evictBeforeMS)
 	})
 }

@@ -110,7 +110,7 @@ func (m *machine) Sweep(t *rapid.T) {
 		if got[i].Freed != freed || got[i].More {
 			t.Fatalf("sweep of %v freed %+v, want %+v", id, got[i], freed)
 		}
-		next, err := NextSweep(m.e, id, Level, &m.limits, clockMS)
+		next, err := NextSweep(m.e, id, Level, &m.limits, clockMS, base.Lead{})
 		if err != nil || next != 0 && next <= clockMS {
 			t.Fatalf("after a sweep of %v at %d, the next is due at %d, %v", id, clockMS, next, err)
 		}

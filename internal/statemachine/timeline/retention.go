@@ -40,6 +40,11 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 	return x
 }
 
+// expiry returns which events and records of the open partition have expired.
+func (s *sweeper) expiry(groups []Group) expiry {
+	return s.meta.expiry(s.policy, groups, s.lead.ClockFor(s.clockMS, s.policy.RetentionMS))
+}
+
 // used returns how many bytes count toward the partition's size limits. That is the size of its
 // events plus the size of its groups' copies of events, and of its jobs' records.
 func (m *Stats) used(groups []Group) uint64 { return m.Bytes + m.jobBytes(groups) }
@@ -61,7 +66,7 @@ func (x *expiry) covers(pos base.Position, before Sum) bool {
 
 // retain deletes the events that exceed the topic's retention by age or by size.
 func (s *sweeper) retain(groups []Group) error {
-	x := s.meta.expiry(s.policy, groups, s.clockMS)
+	x := s.expiry(groups)
 	if x.beforeMS <= 0 && x.surplusBytes == 0 {
 		return nil
 	}

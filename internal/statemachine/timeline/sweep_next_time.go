@@ -11,9 +11,9 @@ import (
 // is the command that deletes expired data. The result is 0 if no Sweep is needed until the
 // partition changes. `level` is the range's feature level.
 func NextSweep(
-	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
+	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64, lead base.Lead,
 ) (atMS int64, err error) {
-	l := sweepProbe{r: r, p: newPartition(id), rules: rulesAt(level), policy: policy, clockMS: clockMS}
+	l := sweepProbe{r: r, p: newPartition(id), rules: rulesAt(level), policy: policy, clockMS: clockMS, lead: lead}
 	var ok bool
 	l.meta, ok, err = l.p.readMeta(r)
 	if err != nil {
@@ -48,6 +48,7 @@ type sweepProbe struct {
 	rules   rules
 	policy  *base.TopicPolicy
 	clockMS int64
+	lead    base.Lead
 	meta    Stats
 	groups  []Group
 }
@@ -66,7 +67,8 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 		}
 	}
 	err = l.p.eachBucket(l.r, func(first bucket) (bucket, error) {
-		end := (first.endMS() + minuteMS - 1) / minuteMS * minuteMS
+		end := l.lead.Expiry(first.endMS()-l.policy.Window(), l.policy.Window())
+		end = (end + minuteMS - 1) / minuteMS * minuteMS
 		// Below WaitingLevel, a sweep ignores the levels that only a restored backup has filled.
 		swept := l.rules.keepJobs || l.meta.Buckets.has(first) || l.meta.Buckets.has(first.next())
 		if swept && first.endMS() <= neededMS && (atMS == 0 || end < atMS) {
@@ -151,7 +153,7 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 
 // expiryOf returns when to sweep something whose retention began at the given time.
 func (l *sweepProbe) expiryOf(ms int64) int64 {
-	return ms + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS)
+	return l.lead.Expiry(ms, l.policy.RetentionMS) + min(l.policy.RetentionMS/16, maxSweepDelayMS)
 }
 
 // checkpoint returns the time at which a Sweep should write the partition's next checkpoint. A

@@ -22,6 +22,7 @@ type Range struct {
 	View          storage.View
 	Span          base.Span
 	Clock         base.Timestamp
+	Lead          base.Lead
 	LastTimestamp *base.Timestamp
 	Locks         *uint64           // number of locks in the range, on keys or on events
 	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
@@ -34,7 +35,7 @@ type Range struct {
 
 func (r *Range) eventEnv() timeline.Env {
 	env := timeline.NewEnv(r.View, r.Clock, r.Policy, r.FeatureLevel, *r.Locks > 0)
-	return env.ReportingUnblocked(r.Unblocked)
+	return env.WithLead(r.Lead).ReportingUnblocked(r.Unblocked)
 }
 
 // Apply executes the prewrite: it validates and locks the transaction's writes in this range.
