@@ -135,6 +135,7 @@ type publication struct {
 // newPublication creates the state for a publish. If it returns false, the client's request ID has
 // to be validated first. The caller must then call Router.CheckRequest.
 func (g *Gateway) newPublication(ctx context.Context, t *catalogue.Topic, b Batch) (*publication, bool) {
+	g.rejectSkippedDueTimes(&b)
 	p := &publication{Gateway: g, batch: b, id: b.Request, traceparent: g.originOf(ctx)}
 	if !g.router.AssignRequestID(&p.id) && b.Request != (base.RequestID{}) {
 		return nil, false
