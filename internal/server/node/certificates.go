@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
@@ -29,27 +30,35 @@ func (o *Options) certs() certs.Dir {
 	return certs.Dir{Path: cmp.Or(o.Certs, datadir.Certs(o.DataDir)), Now: o.Now}
 }
 
-// certs returns the node's certificate directory. The result uses n.now as its clock when it checks
-// whether certificates are valid.
+// certs returns the node's certificate directory, which checks certificates against n.times.
 func (n *Node) certs() certs.Dir {
 	dir := n.opts.certs()
 	dir.Now = n.now
+	dir.ClusterTimes = n.times
 	return dir
 }
 
-// now returns the current time for certificate checks. It prefers the time of the cluster's
-// timestamp oracle, because the local clock may be wrong. Until the node has learned the oracle's
-// time, it uses the local clock.
+// now returns the most likely current time for certificate checks.
 func (n *Node) now() time.Time {
-	n.mu.Lock()
-	m := n.member
-	n.mu.Unlock()
-	if m != nil {
-		if ms := m.store.Timestamps().OracleTime(); ms != 0 {
-			return time.UnixMilli(ms)
-		}
+	now, _ := n.times()
+	return now
+}
+
+// times returns the current time and the cluster's time. Both are the oracle's time, because the
+// local clock may be wrong. But while the cluster is ahead of its clocks, the current time is their
+// median (T6). Until the node has learned the oracle's time, both are the local clock.
+func (n *Node) times() (now, cluster time.Time) {
+	m := n.currentMember()
+	if m == nil {
+		now = n.opts.Now()
+		return now, now
 	}
-	return n.opts.Now()
+	ms := cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS())
+	cluster = time.UnixMilli(ms)
+	if median, _ := m.store.MedianClock(); base.Leads(ms, median.LatestMS) {
+		return time.UnixMilli(median.LatestMS), cluster
+	}
+	return cluster, cluster
 }
 
 // checkCerts returns an error if the node has no certificates, but needs ones issued by its

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -9,15 +10,37 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// newClock returns the node's clock.
-func newClock() *suspendAwareClock {
+// nodeClock is the node's clock. Its wall time ignores large jumps of the machine's clock.
+type nodeClock struct {
+	*suspendAwareClock
+	guard *jumpGuard
+	// offsetMS is added to wall time. It is 0, except on a development node.
+	offsetMS atomic.Int64
+}
+
+// newClock returns the node's clock. `machine` reads the machine's wall clock.
+func newClock(machine func() time.Time, logger *slog.Logger) *nodeClock {
 	c := clock.NewSystem()
 	boot := sinceBoot()
 	if boot == nil {
 		boot = func() time.Duration { return time.Duration(c.Coarse()) }
 	}
-	return newSuspendAwareClock(c, c.Both, boot)
+	mono := newSuspendAwareClock(c, c.Both, boot)
+	return &nodeClock{suspendAwareClock: mono, guard: newJumpGuard(machine, mono.Mono, logger)}
 }
+
+// WallMS implements clock.Clock.
+func (c *nodeClock) WallMS() int64 { return c.guard.now().UnixMilli() + c.offsetMS.Load() }
+
+func (c *nodeClock) wall() time.Time {
+	return c.guard.now().Add(time.Duration(c.offsetMS.Load()) * time.Millisecond)
+}
+
+// setWall sets the wall time that the clock reports.
+func (c *nodeClock) setWall(ms int64) { c.offsetMS.Store(ms - c.guard.now().UnixMilli()) }
+
+// acceptClusterTime lets the machine's clock jump to the cluster's time.
+func (c *nodeClock) acceptClusterTime(ms int64) { c.guard.accept(ms - c.offsetMS.Load()) }
 
 // every calls f immediately and then once per interval, until ctx is done.
 func every(ctx context.Context, interval time.Duration, f func()) {
@@ -50,8 +73,6 @@ type suspendAwareClock struct {
 	start time.Duration        // the kernel clock's reading when Go's monotonic time was 0
 	last  atomic.Pointer[clockSample]
 	mu    sync.Mutex // serializes resample, so that the suspended time never decreases
-	// offsetMS is added to wall time. It is 0, except on a development node.
-	offsetMS atomic.Int64
 }
 
 // clockSample holds the clock readings from the most recent query of the kernel.
@@ -124,13 +145,3 @@ func (c *suspendAwareClock) resample(ahead time.Duration) *clockSample {
 
 // Coarse implements clock.Clock.
 func (c *suspendAwareClock) Coarse() clock.Mono { return c.System.Coarse().Add(c.last.Load().slept) }
-
-// WallMS implements clock.Clock.
-func (c *suspendAwareClock) WallMS() int64 { return c.System.WallMS() + c.offsetMS.Load() }
-
-func (c *suspendAwareClock) wall() time.Time {
-	return time.Now().Add(time.Duration(c.offsetMS.Load()) * time.Millisecond)
-}
-
-// setWall sets the wall time that the clock reports.
-func (c *suspendAwareClock) setWall(ms int64) { c.offsetMS.Store(ms - c.System.WallMS()) }

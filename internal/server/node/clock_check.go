@@ -17,6 +17,7 @@ const maxOracleLead = 5 * time.Second
 // checkClock compares this node's wall clock with the median in the response to a heartbeat. The
 // oracle cannot do that for all nodes, because it samples only the voters of the system range.
 func (m *member) checkClock(sentMS int64, median *wire.MedianClock) {
+	m.clock.acceptClusterTime(m.store.Timestamps().OracleTime())
 	if median == nil {
 		return
 	}
@@ -37,16 +38,31 @@ func provenOffsetMS(sentMS, receivedMS int64, median *wire.MedianClock) int64 {
 }
 
 // clockError returns how far the node's wall clock is ahead, or 0 if its offset is tolerable.
+// That includes a jump that the node ignores.
 func (n *Node) clockError() time.Duration {
-	return time.Duration(n.clockErrorMS.Load()) * time.Millisecond
+	ms := n.clockErrorMS.Load()
+	if m := n.currentMember(); m != nil {
+		ms += m.clock.guard.ignoredJumpMS()
+	}
+	return time.Duration(ms) * time.Millisecond
+}
+
+// currentMember returns nil until the node belongs to a cluster.
+func (n *Node) currentMember() *member {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.member
 }
 
 // clockProblems reports this node's wrong clock, and the lead of the oracle if it runs here.
 func (m *member) clockProblems() (list []string) {
-	if m.node.opts.Development != nil {
-		return nil // Its time jumps on purpose.
+	if ms := m.clock.guard.ignoredJumpMS(); ms != 0 {
+		list = append(list, fmt.Sprintf("the clock of node %d %s", m.store.Node(), jumpText(ms)))
 	}
-	if offset := m.node.clockError(); offset != 0 {
+	if m.node.opts.Development != nil {
+		return list // Its time jumps on purpose.
+	}
+	if offset := time.Duration(m.node.clockErrorMS.Load()) * time.Millisecond; offset != 0 {
 		direction := "ahead of"
 		if offset < 0 {
 			direction = "behind"
@@ -61,8 +77,9 @@ func (m *member) clockProblems() (list []string) {
 		list = append(list, disputeText(v.Oracle.Clocks))
 	case v.Oracle.Ahead > maxOracleLead:
 		list = append(list, fmt.Sprintf(
-			"the cluster's time is %v ahead of its clocks, so events that are scheduled for a certain time fall "+
-				"due early; correct the clocks if they are behind, and otherwise stop all nodes for that long",
+			"the cluster's time is %v ahead of its clocks, so events that are scheduled for a certain time are "+
+				"rejected or fall due early; correct the clocks if they are behind, and otherwise stop all "+
+				"nodes for that long",
 			v.Oracle.Ahead.Round(time.Second)))
 	}
 	return list

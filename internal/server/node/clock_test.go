@@ -1,6 +1,7 @@
 package node
 
 import (
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -32,7 +33,7 @@ func TestClockAdvancesDuringSuspend(t *testing.T) {
 	if now := c.Mono(); now.Sub(before) < time.Hour || now.Sub(before) > time.Hour+time.Minute {
 		t.Errorf("the clock has gone on by %v when wall time was set back", now.Sub(before))
 	}
-	if m := newClock().Mono(); m < clock.Mono(time.Second) || m > clock.Mono(time.Minute) {
+	if m := newClock(time.Now, slog.Default()).Mono(); m < clock.Mono(time.Second) || m > clock.Mono(time.Minute) {
 		t.Errorf("a new clock begins at %v: 0 means never", time.Duration(m))
 	}
 }
@@ -40,7 +41,7 @@ func TestClockAdvancesDuringSuspend(t *testing.T) {
 // Time never goes backward across concurrent readers, even if a thread is preempted between two
 // clock readings.
 func TestClockNeverGoesBackward(t *testing.T) {
-	c := newClock()
+	c := newClock(time.Now, slog.Default())
 	var latest atomic.Int64
 	var wg sync.WaitGroup
 	for range 8 {
@@ -62,7 +63,7 @@ func TestClockNeverGoesBackward(t *testing.T) {
 }
 
 func BenchmarkClock(b *testing.B) {
-	c := newClock()
+	c := newClock(time.Now, slog.Default())
 	b.Run("Mono", func(b *testing.B) {
 		for b.Loop() {
 			c.Mono()

@@ -79,8 +79,7 @@ type Options struct {
 	// LargeEventDelay is passed to the gRPC gateway's option of the same name. Only tests set it.
 	LargeEventDelay time.Duration
 
-	// Now reads the local wall clock. The node uses it to check certificate validity until the node
-	// has learned the time from the timestamp oracle. The default is time.Now.
+	// Now reads the machine's wall clock. The default is time.Now.
 	Now func() time.Time
 
 	// OwnsProcess lets the node set the Go runtime's memory limit and tune its garbage collector.
