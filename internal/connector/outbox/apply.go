@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -71,6 +72,9 @@ func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 	if !ok || len(b.calls) == 0 {
 		return nil, err
 	}
+	if clusterIsAhead(e) && replaceDueTimes(rows) {
+		return rows, nil
+	}
 	reason := e.Reason
 	if reason == client.ReasonItemRefused && e.Refused != nil && e.Refused.Call < len(b.calls) {
 		refused := b.calls[e.Refused.Call]
@@ -98,6 +102,24 @@ func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 		return rows, nil
 	}
 	return nil, err
+}
+
+// clusterIsAhead reports whether Almanac has rejected a due time because its own time is wrong.
+// That is the only invalid request that waiting would cure.
+func clusterIsAhead(e *client.Error) bool {
+	return e.Reason == client.ReasonInvalid && e.RetryAfter > 0
+}
+
+// replaceDueTimes gives the rows delays instead of due times, and reports whether any has changed.
+func replaceDueTimes(rows []*row) (changed bool) {
+	for _, r := range rows {
+		if !r.event.Due.IsZero() {
+			r.event.Due = time.Time{}
+			r.event.Delay = r.dueIn
+			changed = true
+		}
+	}
+	return changed
 }
 
 // reject fails a row, but first retries it without its seed, which may have exceeded a limit.

@@ -69,7 +69,7 @@ func (r *row) call(tx *client.Tx, topic string) error {
 	case opCancel:
 		return tx.CancelIfUnfinished(topic, ref)
 	case opReschedule:
-		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
+		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due, Delay: r.event.Delay})
 	case opSignal:
 		return tx.ForwardSignal(topic, ref, string(r.header("name")), r.event.Payload, r.calledAt)
 	}

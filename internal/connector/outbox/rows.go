@@ -40,6 +40,7 @@ type row struct {
 	operation operation
 	calledAt  time.Time
 	event     client.NewEvent
+	dueIn     time.Duration // from the reading of the row until its due time, by PostgreSQL's clock
 
 	seed string // the relay adds it to the call
 
@@ -80,6 +81,7 @@ func (db *Database) oldestRows(ctx context.Context, topic string, limit int) ([]
 		SELECT seq, row_id::text, bytes, operation, coalesce(id, ''), coalesce(key, ''), encode(payload, 'base64'),
 			ceil(extract(epoch FROM called_at) * 1000)::bigint,
 			ceil(extract(epoch FROM due_at) * 1000)::bigint,
+			ceil(extract(epoch FROM now()) * 1000)::bigint,
 			CASE WHEN headers IS NOT NULL THEN
 				ARRAY(SELECT unnest(ARRAY[h.key, h.value]) FROM jsonb_each_text(headers) h)
 			END
@@ -93,11 +95,11 @@ func (db *Database) oldestRows(ctx context.Context, topic string, limit int) ([]
 func scanRow(from pgx.CollectableRow) (*row, error) {
 	r := &row{result: applied}
 	var payload string
-	var calledMS int64
+	var calledMS, nowMS int64
 	var dueMS *int64
 	var headers []string
 	err := from.Scan(&r.seq, &r.rowID, &r.bytes, &r.operation, &r.event.MessageID, &r.event.OrderingKey, &payload,
-		&calledMS, &dueMS, &headers)
+		&calledMS, &dueMS, &nowMS, &headers)
 	if err != nil {
 		return nil, err
 	}
@@ -105,6 +107,7 @@ func scanRow(from pgx.CollectableRow) (*row, error) {
 	r.event.Replace = r.operation == opReplace
 	if dueMS != nil {
 		r.event.Due = time.UnixMilli(max(*dueMS, 1)) // Almanac has no times before 1970
+		r.dueIn = max(0, r.event.Due.Sub(time.UnixMilli(nowMS)))
 	}
 	for pair := range slices.Chunk(headers, 2) {
 		r.event.Headers = append(r.event.Headers, client.Header{Name: pair[0], Value: []byte(pair[1])})
