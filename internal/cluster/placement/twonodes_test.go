@@ -1,0 +1,32 @@
+package placement
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+func TestOnlyAClusterOfTwoReportsItsSingleCopy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t)
+		for _, peer := range []string{"b:1", "c:1"} {
+			node := &base.NodeDescriptor{Peer: peer, Address: peer, Instance: 1}
+			joined, err := p.do(&wire.PlacementRequest{Register: node})
+			if err != nil {
+				t.Fatal(err)
+			}
+			reply, err := p.do(&wire.PlacementRequest{Problems: true})
+			if err != nil {
+				t.Fatal(err)
+			}
+			reported := len(reply.Problems) == 1 && reply.Problems[0].Advice &&
+				strings.Contains(reply.Problems[0].Text, "one copy of its data, which is on node 1;")
+			if reported != (joined.Node == 2) {
+				t.Errorf("with %d nodes, the problems are %v", joined.Node, reply.Problems)
+			}
+		}
+	})
+}
