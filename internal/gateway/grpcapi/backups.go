@@ -138,6 +138,9 @@ func (s *backupsServer) Load(
 			err = s.backups.Check(ctx, &targets[i], r.Resume)
 			describeTarget(r.Targets[i], &targets[i])
 		}
+		if err == nil {
+			err = s.backups.CheckMemory(ctx, targets)
+		}
 	case r.Open:
 		err = s.backups.Open(ctx, targets)
 	case len(targets) != 1:

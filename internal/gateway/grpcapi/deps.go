@@ -146,6 +146,7 @@ type Backups interface {
 	RecordSuccess(ctx context.Context, at base.Timestamp, intervalMS uint64) error
 	LastSuccess(ctx context.Context) (base.Timestamp, error)
 	Check(ctx context.Context, t *backups.Target, resumes bool) error
+	CheckMemory(ctx context.Context, targets []backups.Target) error
 	CreateTarget(ctx context.Context, t *backups.Target, resumes bool) error
 	Load(ctx context.Context, t *backups.Target, records []byte, resumes bool) error
 	Open(ctx context.Context, targets []backups.Target) error

@@ -32,6 +32,7 @@ type Status struct {
 	Tails    uint32 // chains whose tail is on the node
 	Replicas uint32 // replicas that the node reports, including removed ones not yet destroyed
 	Bytes    uint64 // total size of the reported replicas
+	Memory   int64  // estimated memory of its replicas, in bytes; 0 if the placement service is too old
 }
 
 // Status returns the status of every node in the catalogue.
@@ -41,6 +42,7 @@ func (v *View) Status(now clock.Mono) map[base.NodeID]Status {
 		t := v.tallies[d.Node]
 		s := Status{
 			Ranges: uint32(t.replicas), Learners: uint32(t.learners), Heads: uint32(t.heads), Tails: uint32(t.tails),
+			Memory: t.memory,
 		}
 		if n := v.Nodes[d.Node]; n != nil {
 			s.Replicas = uint32(len(n.holds))
