@@ -92,5 +92,6 @@ def test_worker_moves_only_to_a_learned_address_of_its_cluster(
 def test_learned_addresses_keep_tls_and_bypass_no_proxy(endpoint, allowed, learned):
     url = httpx.URL(endpoint)
     membership = Membership([url], Connections(None), lambda _: allowed)
-    membership.observe(url, httpcore.Response(200, headers={"Almanac-Cluster": "id", "Almanac-Nodes": "b:7402"}))
+    response = httpcore.Response(200, headers={"Almanac-Cluster": "id", "Almanac-Nodes": "b:7402"})
+    membership.observe(url, response, {"Almanac-Discover": "true"})
     assert list(map(str, membership._learned)) == learned

@@ -44,6 +44,7 @@ class Membership:
         self, endpoints: Sequence[httpx.URL], connections: Connections, allows: Callable[[httpx.URL], bool]
     ) -> None:
         self.endpoints = endpoints
+        self._endpoint_objects = set(map(id, endpoints))  # Comparing or hashing URLs is slow.
         self._connections = connections
         self._allows = allows
         self._own: _Identity | None = None  # until an endpoint has responded
@@ -66,9 +67,10 @@ class Membership:
         if time.monotonic() >= self._discover_at:
             headers["Almanac-Discover"] = "true"
 
-    def observe(self, address: httpx.URL, response: httpcore.Response) -> None:
+    def observe(self, address: httpx.URL, response: httpcore.Response, sent: dict[str, str]) -> None:
         """Learn from a response. Raise an error if its node is in another cluster."""
-        if id := _text(response, b"almanac-cluster"):
+        may_have_id = "Almanac-Discover" in sent or response.status == _MISDIRECTED
+        if may_have_id and (id := _text(response, b"almanac-cluster")):
             self._check_cluster(_Identity(address, id), executed=response.status != _MISDIRECTED)
             if nodes := _text(response, b"almanac-nodes"):
                 self._learn(nodes)
@@ -77,7 +79,7 @@ class Membership:
 
     def is_admitted(self, address: httpx.URL) -> bool:
         """Report whether a request may go to an address without `admit`."""
-        if any(address is endpoint for endpoint in self.endpoints):  # Comparing URLs is slow.
+        if id(address) in self._endpoint_objects:
             return self._own is not None or len(self.endpoints) == 1
         return self._is_proven(address)
 

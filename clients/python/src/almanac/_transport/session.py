@@ -420,7 +420,7 @@ class Session:
             self._membership.add_headers(headers)
             async with self._connections.post(node, path, headers, request.SerializeToString(), timeout) as response:
                 self.reached = True
-                self._membership.observe(node, response)
+                self._membership.observe(node, response, headers)
                 if cluster_ms := header(response, b"almanac-time"):
                     self._ids.observe(int(cluster_ms))
                 if response.status != httpx.codes.OK:
