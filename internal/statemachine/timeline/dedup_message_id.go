@@ -258,7 +258,7 @@ func (a *publisher) findTaken(events []NewEvent) error {
 	a.names = a.names[:0]
 	for i := range events {
 		if e := &events[i]; e.MessageID != "" {
-			a.names = append(a.names, a.nameOf(e.MessageID, e.OrderingKey))
+			a.names = append(a.names, a.nameOfNew(e))
 		}
 	}
 	if a.taken == nil {

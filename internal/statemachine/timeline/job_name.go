@@ -40,6 +40,25 @@ func (env *Env) nameOf(id string, key []byte) jobName {
 	return jobName{id: id, key: KeyDigest(key)}
 }
 
+// lastName spares a publish most digests, because consecutive events often have the same key.
+type lastName struct {
+	key  []byte // refers to the command's memory
+	name jobName
+}
+
+// nameOfNew is like nameOf, for an event of the command.
+func (a *publisher) nameOfNew(e *NewEvent) jobName {
+	if e.MessageID == "" {
+		return jobName{}
+	}
+	if a.last.name.id == "" || !bytes.Equal(a.last.key, e.OrderingKey) {
+		a.last = lastName{e.OrderingKey, a.nameOf(e.MessageID, e.OrderingKey)}
+	}
+	name := a.last.name
+	name.id = e.MessageID
+	return name
+}
+
 // atLevel returns a reference as the range's feature level understands it.
 func (env *Env) atLevel(ref *Ref) *Ref {
 	if env.rules.keyedIDs || ref.MessageID == "" {

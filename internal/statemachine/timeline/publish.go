@@ -89,6 +89,7 @@ type publisher struct {
 	names    []jobName           // sorted names of the events with message IDs
 	taken    map[jobName]takenID // deduplication entries, including those from this command
 	expired  []expiredID         // not written yet
+	last     lastName
 	quota    quota
 	freed    []base.Position // due events that the command has replaced or cancelled; cursors may wait at them
 }
@@ -228,7 +229,7 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	}
 	j.dueMS = dueMS(a.clockMS, e)
 	if e.MessageID != "" {
-		j.name = a.nameOf(e.MessageID, e.OrderingKey)
+		j.name = a.nameOfNew(e)
 		j.taken = a.taken[j.name]
 		j.mayReject = expects
 		if a.rules.keyedIDs {
