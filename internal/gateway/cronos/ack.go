@@ -25,6 +25,7 @@ type ack struct {
 	deliveryID
 	nack     *string // the error text, if the request is a nack
 	response cronosdb.AckResponse
+	mayWait  bool // no delivery waits for the commit
 }
 
 // noCheckpoint is the committed offset of every response. A client saves any other value, and later
@@ -41,8 +42,13 @@ func (a *ack) update(id apimsg.DeliveryID) *almanacv1.DeliveryUpdate {
 	return u
 }
 
-// maxWaitingAcks limits the acks that a stream has received while it commits the previous ones.
-const maxWaitingAcks = 512
+const (
+	// maxWaitingAcks limits the acks that a stream has received while it commits the previous ones.
+	maxWaitingAcks = 512
+	// A commit of minBusyEvents shows a busy stream, whose next acks may wait for gatherDelay.
+	minBusyEvents = 32
+	gatherDelay   = 20 * time.Millisecond
+)
 
 // Ack implements cronosdb.EventServiceServer. The acks that arrive during a commit share the next
 // one. Responses have no IDs, so they are sent in the order of the requests.
@@ -54,7 +60,7 @@ func (s *eventServer) Ack(client cronosdb.EventService_AckServer) error {
 			defer close(waiting)
 			ended = s.receiveAcks(ctx, client, waiting)
 		}()
-		for {
+		for busy := false; ; {
 			var batch []*ack
 			select {
 			case <-ctx.Done():
@@ -65,10 +71,15 @@ func (s *eventServer) Ack(client cronosdb.EventService_AckServer) error {
 				}
 				batch = append(batch, first)
 			}
+			if busy {
+				batch = gather(ctx, batch, waiting)
+			}
 			for range len(waiting) {
 				batch = append(batch, <-waiting)
 			}
-			s.settle(ctx, batch)
+			// A client that leaves has still processed these events.
+			s.settle(s.stopping, batch)
+			busy = isBusy(batch, len(waiting))
 			for _, a := range batch {
 				if err := client.Send(&a.response); err != nil {
 					return err
@@ -76,6 +87,38 @@ func (s *eventServer) Ack(client cronosdb.EventService_AckServer) error {
 			}
 		}
 	})
+}
+
+// isBusy reports whether the next acks of a stream should wait for others. That saves commits, and
+// delays nothing if the client does not wait for its responses, nor any delivery for the commit.
+func isBusy(committed []*ack, waiting int) bool {
+	events := 0
+	for _, a := range committed {
+		if !a.mayWait {
+			return false
+		}
+		events += 1 + len(a.others)
+	}
+	return events >= minBusyEvents && len(committed)+waiting > 1
+}
+
+// gather adds the acks that arrive within gatherDelay.
+func gather(ctx context.Context, batch []*ack, waiting <-chan *ack) []*ack {
+	timeout := time.After(gatherDelay)
+	for len(batch) < maxWaitingAcks {
+		select {
+		case <-ctx.Done():
+			return batch
+		case <-timeout:
+			return batch
+		case a, open := <-waiting:
+			if !open {
+				return batch
+			}
+			batch = append(batch, a)
+		}
+	}
+	return batch
 }
 
 // receiveAcks validates and authorizes the client's requests, until the client ends them.
@@ -101,9 +144,12 @@ func (s *eventServer) receiveAcks(ctx context.Context, client cronosdb.EventServ
 		} else if !r.Success { // a copy, so that the request's memory is released
 			a.nack = new(strings.Clone(r.Error[:min(len(r.Error), timeline.MaxFailureError)]))
 		}
+		if m := s.members.find(&a.deliveryID); err == nil && m != nil {
+			m.freeWindow(&a.deliveryID)
+			a.mayWait = m.unconstrained
+		}
 		select {
 		case to <- a:
-			s.members.freeWindow(&a.deliveryID)
 		case <-ctx.Done():
 			return ctx.Err()
 		}

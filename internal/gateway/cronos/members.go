@@ -18,17 +18,19 @@ func (m *members) add(s *member) {
 
 func (m *members) remove(s *member) { m.byNumber.Delete(s.number) }
 
-// freeWindow lets the member of an answered delivery receive further events at once. If another
-// node serves the member, the commit of the answer does that.
-func (m *members) freeWindow(id *deliveryID) {
-	found, ok := m.byNumber.Load(id.member)
-	if !ok {
-		return
+// find returns the member of a delivery, or nil if this node does not serve it.
+func (m *members) find(id *deliveryID) *member {
+	found, _ := m.byNumber.Load(id.member)
+	s, ok := found.(*member)
+	if !ok || s.name != id.groupName { // The caller was authorized for the names in the ID.
+		return nil
 	}
-	s := found.(*member)
-	if s.name != id.groupName { // The caller was authorized for the names in the ID.
-		return
-	}
+	return s
+}
+
+// freeWindow lets the member receive further events in place of an answered delivery, before the
+// answer is committed.
+func (s *member) freeWindow(id *deliveryID) {
 	claims := make([]wire.Claim, 0, 1+len(id.others))
 	for d := range id.all() {
 		claims = append(claims, wire.Claim{

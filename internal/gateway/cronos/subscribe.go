@@ -36,6 +36,8 @@ type member struct {
 	number uint64 // see members
 	skip   *skip  // nil unless the start offset skips events
 	packs  bool   // see settings.batches
+	// unconstrained is set if the group has no order and no flow limits.
+	unconstrained bool
 }
 
 // Subscribe implements cronosdb.EventServiceServer. It reads only the first request, so deliveries
@@ -131,6 +133,7 @@ func (s *eventServer) subscribe(
 		return nil, err
 	}
 	sub := &member{server: s.Server, name: groupName{topic.Name, group.Name}, packs: topic.settings.batches}
+	sub.unconstrained = group.Policy.Mode != timeline.Ordered && !group.Policy.LimitsFlow()
 	if sub.skip, err = s.applySkip(ctx, skip, &group, created); err != nil {
 		return nil, err
 	}
