@@ -34,6 +34,7 @@ const (
 	etcd          system = "etcd"
 	nats          system = "NATS"
 	river         system = "River" // on PostgreSQL
+	packing       system = "Almanac, cronos-send-batches"
 	cronosDB      system = "CronosDB"
 	oneCronosDB   system = "CronosDB, 1 node"
 	external      system = "another program" // which starts its own servers
@@ -148,6 +149,7 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		return c, nil
 	case oneNode:
 		c.size = 1
+		c.args = []string{"--cronos-node-id", "node1"} // as CronosDB's load tester expects
 	case fiveNodes:
 		c.size = 5
 	case hundredNodes:
@@ -170,8 +172,7 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		c.size = 1
 		fallthrough
 	case cronosDB:
-		lay, ready = c.layOutCronosDB, c.formCronosDB
-		founders = 1
+		lay, ready = c.layOutCronosDB, c.awaitCronosDB
 	case river:
 		lay, ready = func(p programs) error { return c.layOutPostgres(ctx, p) }, c.awaitPostgres
 	}

@@ -8,7 +8,9 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
+	"strings"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
@@ -19,61 +21,63 @@ const (
 	cronosServer = "cronos-api"
 	cronosTester = "cluster_loadtest"
 
-	// These are the settings of CronosDB's "make loadtest-batch".
+	// These settings, and those in cronos.go, give the load tester's row its workload.
 	cronosTopic           = "cluster-loadtest"
 	cronosPartitions      = 8
 	cronosPublisherEvents = 10_000
 )
 
+var cronosPrograms = []string{cronosServer, cronosTester, cronosThroughput}
+
 // checkCronosDB returns an error unless dir has CronosDB's programs.
 func checkCronosDB(dir string) error {
-	for _, name := range []string{cronosServer, cronosTester} {
+	for _, name := range cronosPrograms {
 		if _, err := exec.LookPath(filepath.Join(dir, name)); err != nil {
-			return fmt.Errorf("-cronosdb must name a directory with the programs %s and %s: %w",
-				cronosServer, cronosTester, err)
+			return fmt.Errorf("-cronosdb must name a directory with the programs %s: %w", cronosPrograms, err)
 		}
 	}
 	return nil
 }
 
-// layOutCronosDB keeps CronosDB's defaults: it stores one copy, and acknowledges before it syncs.
+// layOutCronosDB keeps CronosDB's defaults for one node. A cluster has the settings of its production
+// benchmark, with three synced copies.
 func (c *cluster) layOutCronosDB(p programs) error {
-	var seed string
+	const portsPerNode = 5
+	ports, err := localcluster.FreePorts(portsPerNode * c.size)
+	if err != nil {
+		return err
+	}
+	address := func(node, n int) string { return fmt.Sprintf("127.0.0.1:%d", ports[portsPerNode*node+n]) }
+	var seeds []string
 	for i := range c.size {
-		ports, err := localcluster.FreePorts(5)
-		if err != nil {
-			return err
-		}
-		address := func(n int) string { return fmt.Sprintf("127.0.0.1:%d", ports[n]) }
+		seeds = append(seeds, address(i, 2))
+	}
+	for i := range c.size {
 		name := fmt.Sprint("node", i+1)
 		dir := filepath.Join(c.dir, name)
 		args := []string{
-			"-node-id", name, "-data-dir", dir, "-raft-dir", filepath.Join(dir, "raft"),
-			"-partition-count", strconv.Itoa(cronosPartitions), "-grpc-addr", address(0), "-http-addr", address(1),
+			"-dev", "-node-id", name, "-data-dir", dir, "-raft-dir", filepath.Join(dir, "raft"),
+			"-grpc-addr", address(i, 0), "-http-addr", address(i, 1),
 		}
-		if c.size > 1 {
-			args = append(args, "-cluster", "-cluster-seeds", seed,
-				"-cluster-gossip-addr", address(2), "-cluster-grpc-addr", address(3), "-cluster-raft-addr", address(4))
+		if c.size == 1 {
+			args = append(args, "-partition-count", strconv.Itoa(cronosPartitions))
+		} else {
+			args = append(args, "-cluster", "-cluster-seeds", strings.Join(seeds, ","),
+				fmt.Sprint("-cluster-bootstrap=", i == 0), "-cluster-gossip-addr", address(i, 2),
+				"-cluster-grpc-addr", address(i, 3), "-cluster-raft-addr", address(i, 4))
+			args = append(args, throughputServerFlags...)
 		}
-		if i == 0 {
-			seed = address(2)
-		}
-		c.endpoints = append(c.endpoints, address(0))
-		c.http = append(c.http, address(1))
+		c.endpoints = append(c.endpoints, address(i, 0))
+		c.http = append(c.http, address(i, 1))
 		c.addProcess(filepath.Join(p.cronosDB, cronosServer), args)
 	}
 	return nil
 }
 
-// formCronosDB starts one node after the other, because a node that cannot reach its seed at once
-// runs alone.
-func (c *cluster) formCronosDB(ctx context.Context) error {
-	for i, address := range c.http {
-		if err := c.nodes[i].Start(); err != nil {
-			return err
-		}
+func (c *cluster) awaitCronosDB(ctx context.Context) error {
+	for _, address := range c.http {
 		err := until(ctx, func(ctx context.Context) error {
-			_, err := get(ctx, "http://"+address+"/health")
+			_, err := get(ctx, "http://"+address+"/health/ready")
 			return err
 		})
 		if err != nil {
@@ -83,26 +87,35 @@ func (c *cluster) formCronosDB(ctx context.Context) error {
 	return nil
 }
 
-// cronosTesterMeasure publishes a fixed number of events, however long that takes.
+// prepareForCronos gives an Almanac cluster the partitions that CronosDB gets from its flags.
+func (c *cluster) prepareForCronos(ctx context.Context, topic string, partitions uint32) error {
+	if c.local == nil {
+		return nil
+	}
+	events, done, err := c.topic(ctx, topic, client.TopicOptions{Partitions: partitions})
+	if err != nil {
+		return err
+	}
+	defer done()
+	settings := almanacv1.NewClusterClient(events.Subscriber.Conn())
+	_, err = settings.Set(ctx, &almanacv1.SetRequest{Name: "cronos-partitions", Value: fmt.Sprint(partitions)})
+	if err == nil && c.system == packing {
+		_, err = settings.Set(ctx, &almanacv1.SetRequest{Name: "cronos-send-batches", Value: "on"})
+	}
+	return err
+}
+
+// cronosTesterMeasure publishes a fixed number of events to one node, however long that takes.
 func cronosTesterMeasure(s system) measure {
 	run := func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		if c.local != nil {
-			_, done, err := c.topic(ctx, cronosTopic, client.TopicOptions{Partitions: cronosPartitions})
-			if err != nil {
-				return nil, err
-			}
-			done()
+		if err := c.prepareForCronos(ctx, cronosTopic, cronosPartitions); err != nil {
+			return nil, err
 		}
-		args := []string{
-			"-batch", fmt.Sprint("-batch-size=", cronosBatch), "-topic=" + cronosTopic,
-			fmt.Sprint("-nodes=", c.size), fmt.Sprint("-publishers=", cronosPublishers/c.size),
-			fmt.Sprint("-events=", cronosPublisherEvents),
-		}
-		for i := range c.size {
-			args = append(args,
-				fmt.Sprintf("-node%d-grpc=%s", i+1, c.endpoints[i]), fmt.Sprintf("-node%d-http=%s", i+1, c.http[i]))
-		}
-		report, err := output(ctx, c.dir, filepath.Join(b.programs.cronosDB, cronosTester), args...)
+		report, err := output(ctx, c.dir, filepath.Join(b.programs.cronosDB, cronosTester),
+			"-batch", fmt.Sprint("-batch-size=", cronosBatch), "-topic="+cronosTopic, "-allow-duplicate=false",
+			fmt.Sprint("-delay=", cronosDelay), fmt.Sprint("-partition-count=", cronosPartitions),
+			"-nodes=1", fmt.Sprint("-publishers=", cronosPublishers), fmt.Sprint("-events=", cronosPublisherEvents),
+			"-node1-grpc="+c.endpoints[0], "-node1-http="+c.http[0])
 		if err != nil {
 			return nil, err
 		}

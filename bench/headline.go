@@ -109,8 +109,11 @@ func (h *headline) cronosDB() {
 	ph := phase{name: "CronosDB"}
 	h.compareRates("CronosDB's load tester", cronosPublishers, 1,
 		ph.add(cronosTesterMeasure(oneNode)), "CronosDB", ph.add(cronosTesterMeasure(oneCronosDB)))
-	h.compareRates("CronosDB's load tester, with three copies against one", cronosPublishers, nodes,
-		ph.add(cronosTesterMeasure(almanac)), "CronosDB", ph.add(cronosTesterMeasure(cronosDB)))
+	theirs := ph.add(cronosThroughputMeasure(cronosDB))
+	h.compareRates("CronosDB's production benchmark", throughputPublishers, nodes,
+		ph.add(cronosThroughputMeasure(almanac)), "CronosDB", theirs)
+	h.compareRates("CronosDB's production benchmark, with `cronos-send-batches`", throughputPublishers, nodes,
+		ph.add(cronosThroughputMeasure(packing)), "CronosDB", theirs)
 	h.phases = append(h.phases, ph)
 }
 

@@ -20,7 +20,8 @@ const headlineCommand = "headline"
 // headlineSettings are the values of the command's flags.
 type headlineSettings struct {
 	settings
-	cronosDB string // an absolute path, or empty
+	cronosDB     string // an absolute path, or empty
+	onlyCronosDB bool
 }
 
 func parseHeadline(args []string, w io.Writer) (*headlineSettings, error) {
@@ -28,7 +29,8 @@ func parseHeadline(args []string, w io.Writer) (*headlineSettings, error) {
 	flags := flag.NewFlagSet("bench "+headlineCommand, flag.ContinueOnError)
 	flags.SetOutput(w)
 	flags.StringVar(&s.cronosDB, "cronosdb", "", fmt.Sprintf(
-		"directory with CronosDB's programs %s and %s; without it, their rows are omitted", cronosServer, cronosTester))
+		"directory with CronosDB's programs %s; without it, their rows are omitted", cronosPrograms))
+	flags.BoolVar(&s.onlyCronosDB, "only-cronosdb", false, "measure only the rows of CronosDB")
 	flags.IntVar(&s.repeat, "repeat", 3, "number of times to run each comparison; the table shows medians")
 	flags.DurationVar(&s.duration, "duration", 3*time.Second, "how long each load is measured")
 	flags.DurationVar(&s.warmup, "warmup", time.Second, "how long each load runs before it is measured")
@@ -40,7 +42,7 @@ func parseHeadline(args []string, w io.Writer) (*headlineSettings, error) {
 		return nil, fmt.Errorf("unexpected argument %q: %s accepts only flags", flags.Arg(0), flags.Name())
 	case s.repeat < 1 || s.duration <= 0 || s.warmup < 0:
 		return nil, errors.New("-repeat and -duration must be positive, and -warmup must not be negative")
-	case s.cronosDB == "":
+	case s.cronosDB == "" && !s.onlyCronosDB:
 		return s, nil
 	}
 	dir, err := filepath.Abs(s.cronosDB)
@@ -69,7 +71,11 @@ func runHeadline(ctx context.Context, args []string, out, errOut io.Writer) erro
 	if err != nil {
 		return err
 	}
-	if err := checkHeadlineSupport(); err != nil {
+	h := newHeadline(s.cronosDB != "")
+	if s.onlyCronosDB {
+		h = &headline{}
+		h.cronosDB()
+	} else if err := checkHeadlineSupport(); err != nil {
 		return err
 	}
 	b := newBench(s.settings, errOut)
@@ -81,10 +87,11 @@ func runHeadline(ctx context.Context, args []string, out, errOut io.Writer) erro
 		return err
 	}
 	b.programs.cronosDB = s.cronosDB
-	if err := b.installClients(ctx); err != nil {
-		return err
+	if !s.onlyCronosDB {
+		if err := b.installClients(ctx); err != nil {
+			return err
+		}
 	}
-	h := newHeadline(s.cronosDB != "")
 	if err := b.runPhases(ctx, h.phases); err != nil {
 		return err
 	}

@@ -79,6 +79,18 @@ func TestCronosReportMustCountAllEvents(t *testing.T) {
 	}
 }
 
+func TestThroughputReportMustHaveOnlyValidTrials(t *testing.T) {
+	const trial = `{"accounted_events_per_second":450,"valid":true}`
+	if rate, err := parseThroughputReport([]byte("[" + trial + "]")); err != nil || rate != 450 {
+		t.Errorf("got %v, %v", rate, err)
+	}
+	for _, bad := range []string{"[]", "[" + trial + `,{"valid":false}]`} {
+		if _, err := parseThroughputReport([]byte(bad)); err == nil {
+			t.Errorf("%s is no error", bad)
+		}
+	}
+}
+
 func TestOverloadFiguresCompareHighestLoadWithLowest(t *testing.T) {
 	r := &growthResults{points: []point{
 		{series: oneClientPuts, size: 1, levels: []level{levelWithRates(16, 100)}},

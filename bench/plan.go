@@ -144,7 +144,7 @@ func (ph phase) systems() []system {
 	var list []system
 	for _, s := range []system{
 		etcd, nats, river, oneCronosDB, cronosDB, external,
-		byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits,
+		byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits, packing,
 		moreMemory, oneNode, fiveNodes, hundredNodes, earlier, almanac,
 	} {
 		if len(ph.of(s)) > 0 {
