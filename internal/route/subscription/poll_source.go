@@ -40,7 +40,7 @@ type pollSource struct {
 	sub        *Subscription
 	state      sourceState
 	askedAt    clock.Mono
-	hadTurn    bool // the poll has asked a leader
+	hadTurn    bool          // the poll has asked a leader
 	place      *list.Element // in sub.polls.waiting, while the state is sourceAsked or sourceEmpty
 	demand     int           // the poll's part of sub.credit
 	deliveries []wire.Delivery
