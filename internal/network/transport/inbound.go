@@ -155,18 +155,6 @@ func (t *Links) OtherProcessActive(peer *base.NodeDescriptor) bool {
 	return false
 }
 
-// ReceivesFrom reports whether a node has a stream to this one.
-func (t *Links) ReceivesFrom(node base.NodeID) bool {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	for class := range Classes {
-		if t.inbound[linkKey{node, class}] != nil {
-			return true
-		}
-	}
-	return false
-}
-
 // receive passes messages to the handler until the stream ends.
 func (t *Links) receive(h *handshake, in *inbound, frames io.Reader) error {
 	r := bufio.NewReaderSize(frames, readBuffer)

@@ -18,9 +18,8 @@ type Directory struct {
 	nodes map[base.NodeID]base.NodeDescriptor
 	// sorted caches the result of List, which every heartbeat needs. A change sets it to nil.
 	sorted []base.NodeDescriptor
-	// members is nil until the placement service has listed the nodes. It is true for those on the
-	// latest list, and false for those that only an earlier one had. The map `nodes` also keeps
-	// removed nodes, so that placement can tell them to exit.
+	// members is the placement service's latest list of nodes, or nil if none has arrived. The map
+	// `nodes` also keeps removed nodes, so that placement can tell them to exit.
 	members map[base.NodeID]bool
 }
 
@@ -122,23 +121,10 @@ func (d *Directory) SetMembers(list []base.NodeDescriptor) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.members == nil {
-		d.members = make(map[base.NodeID]bool, len(list))
-	}
-	for id := range d.members {
-		d.members[id] = false
-	}
+	d.members = make(map[base.NodeID]bool, len(list))
 	for _, n := range list {
 		d.members[n.Node] = true
 	}
-}
-
-// Removed reports whether a node has left the cluster while this process was running.
-func (d *Directory) Removed(id base.NodeID) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	member, wasListed := d.members[id]
-	return wasListed && !member
 }
 
 // Members is like List, but omits the nodes that are known to have been removed.

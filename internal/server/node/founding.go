@@ -5,7 +5,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
@@ -77,13 +76,4 @@ func (n *Node) errMismatch(caller string) error {
 		WithRemedy("to rejoin, put only the cluster's ca.crt and ca.key into %s and pass that directory as "+
 			"--certs, or pass --insecure if the cluster uses no TLS; %s",
 			n.opts.certs().Path, bootstrap.OtherPortRemedy)
-}
-
-// addressToDial returns a node's peer address. It withholds that of a removed node, unless the node
-// is calling and must be told to exit. A new node at that address would otherwise join this cluster.
-func (m *member) addressToDial(id base.NodeID) (string, bool) {
-	if m.directory.Removed(id) && !m.transport.ReceivesFrom(id) {
-		return "", false
-	}
-	return m.directory.Peer(id)
 }

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"context"
 	"net/http"
 	"path/filepath"
 	"strings"
@@ -68,33 +67,6 @@ func TestEmptiedNodeJoinsTheClusterThatCallsIt(t *testing.T) {
 		t.Fatalf("the node has formed cluster %s", id.Bootstrap.Cluster)
 	}
 	wantValue(t, connectAs(t, rootCerts, emptied), "balance", "100")
-}
-
-func TestNodeAtTheAddressOfARemovedOneFormsItsOwnCluster(t *testing.T) {
-	tier.Slow(t)
-	t.Parallel()
-	options := joined(t, 2)
-	options[0].Join = nil
-	first, second := start(t, options[0]), start(t, options[1])
-	poll.True(t, "both nodes to be members", func() bool { return len(memberOf(first).directory.Members()) == 2 })
-	c := connect(t, first)
-	poll.Until(t, time.Minute, "the removal of the second node", func(ctx context.Context) error {
-		if _, err := c.Cluster.Drain(ctx, 2, false); err != nil {
-			return err
-		}
-		_, err := c.Cluster.Remove(ctx, 2)
-		return err
-	})
-	poll.True(t, "the first node to learn of it", func() bool { return memberOf(first).directory.Removed(2) })
-	stop(second)
-
-	o := listening(t)
-	o.Peer = options[1].Peer
-	other := start(t, o)
-	poll.True(t, "the node to serve", func() bool { return memberOf(other) != nil })
-	if other.self.Identity().Bootstrap.Cluster == first.self.Identity().Bootstrap.Cluster {
-		t.Error("the node has joined the cluster")
-	}
 }
 
 // A new node that names this one in --join is no reason to wait, because it has no cluster.
