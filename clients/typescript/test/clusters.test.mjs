@@ -4,6 +4,7 @@ import { Almanac } from "@almanacdb/client";
 import { deferred, proxy, sharedNode, until } from "./support.mjs";
 
 const { Membership } = await import(new URL("transport/membership.js", import.meta.resolve("@almanacdb/client")));
+const { Rotation } = await import(new URL("transport/rotation.js", import.meta.resolve("@almanacdb/client")));
 const [first, second] = [sharedNode(), sharedNode()];
 
 /** Starts an address that leads to a node, and makes that advertise `nodes`. Tests can change its fields. */
@@ -95,4 +96,25 @@ test("learned addresses keep TLS, and bypass no proxy", () => {
     [probed("http://a:7402/almanac"), probed("https://a"), probed("http://a:7402", () => false)],
     ["", "", ""],
   );
+});
+
+test("a client keeps its cluster while a load balancer also leads to another", async () => {
+  let probes = 0;
+  const membership = new Membership(["http://a"], async () => (++probes % 4 ? "stray" : "own"), Boolean);
+  membership.observe("http://a", 200, "own");
+  await until(() => {
+    assert.throws(
+      () => membership.observe("http://a", 421, "stray"),
+      ({ error }) => /different clusters/.test(error.message),
+    );
+    return probes > 4;
+  });
+});
+
+test("a client returns from a learned address to its endpoint", async () => {
+  const membership = new Membership(["http://a:1"], async () => "own", Boolean);
+  membership.observe("http://a:1", 200, "own", "b:1");
+  await until(() => membership.after("http://a:1") === "http://b:1");
+  const nodes = new Rotation(membership, "http://b:1");
+  await until(() => nodes.current === "http://a:1");
 });

@@ -23,7 +23,7 @@ async function mostInFlight(callers, duration, serve) {
       const deadline = performance.now() + 60_000;
       const place =
         window.tryEnter(10_000, deadline) ??
-        (await new Promise((admit, fail) => window.wait(10_000, deadline, undefined, admit, fail)));
+        (await new Promise((admit, fail) => window.wait("", 10_000, deadline, undefined, admit, fail)));
       inFlight++;
       if (performance.now() - began > duration / 2) most = Math.max(most, inFlight);
       if (performance.now() - began < duration) await serve(performance.now() - began);
@@ -57,7 +57,7 @@ test("the window grows while its calls wait for an unavailable range, although o
     const deadline = performance.now() + 10_000;
     return (
       window.tryEnter(bytes, deadline) ??
-      new Promise((admit, fail) => window.wait(bytes, deadline, undefined, admit, fail))
+      new Promise((admit, fail) => window.wait("", bytes, deadline, undefined, admit, fail))
     );
   };
   const healthy = Array.from({ length: 60 }, () => enter(0));
@@ -101,6 +101,9 @@ test("behind a full window, writes fail as not sent, while reads and a worker's 
   await client.publishMany("jobs", [{ payload: "a" }, { payload: "b" }]);
   methods.length = 0;
   const filling = fill(client, { timeout: 120_000 }, 40); // The window cannot grow that far.
+  await sleep(0);
+  // These keep further calls from passing the queue.
+  const passing = Promise.allSettled(Array.from({ length: 16 }, (_, i) => client.put("k", "v", { keyspace: `k${i}` })));
   const notSent = { reason: "deadline_exceeded", message: /was not sent/, remedy: /fewer calls/ };
   await Promise.all([
     assert.rejects(client.publish("jobs", "late", { timeout: 500 }), notSent),
@@ -117,7 +120,7 @@ test("behind a full window, writes fail as not sent, while reads and a worker's 
   await until(() => stepped && methods.includes("UpdateDeliveries"));
   assert.ok(!methods.includes("Publish") && !methods.includes("Cancel"));
   release.resolve();
-  await Promise.all([filling, worker.stop()]);
+  await Promise.all([filling, passing, worker.stop()]);
 });
 
 test("a frozen node costs the calls in the window no more than those in flight", async (t) => {
@@ -185,4 +188,19 @@ test("an error that reports a queue keeps its delay, from which the window learn
   const queued = () => rejection("unknown_outcome", { retry_after_ms: 60_000 });
   const client = await clientThrough(t, node, ({ method, forward }) => (method === "Put" ? queued() : forward()));
   await assert.rejects(client.put("queued", "v"), { reason: "unknown_outcome", retryAfter: 60_000 });
+});
+
+test("one call of each kind passes the queue at a time, in order", async () => {
+  const window = new Window();
+  window.tryEnter(1 << 30, now() + 30_000);
+  const [started, places] = [[], []];
+  const signal = new AbortController();
+  for (const name of ["slow 1", "slow 2", "put 1", "put 2", "put 3"]) {
+    const start = (place) => started.push(name) && places.push(place);
+    window.wait(name.split(" ")[0], 0, now() + 30_000, signal.signal, start, () => {});
+  }
+  window.leave(places[1]);
+  await sleep(0);
+  signal.abort();
+  assert.deepEqual(started, ["slow 1", "put 1", "put 2"]);
 });

@@ -116,3 +116,16 @@ test("a worker fails at once with the limit of its queues", () => {
   const names = Array.from({ length: 10_001 }, (_, i) => `tenant-${i}`);
   assert.throws(() => serve(node.client, names), /can serve 10000 queues/);
 });
+
+test("a setup that makes way holds up no later one", async () => {
+  const { stagger } = await import(new URL("worker/stagger.js", import.meta.resolve("@almanacdb/client")));
+  let started = 0;
+  const refused = (makeWay) => {
+    started++;
+    makeWay();
+    return new Promise(() => {});
+  };
+  void stagger(Array(100).fill(refused));
+  await new Promise(setImmediate);
+  assert.equal(started, 100);
+});

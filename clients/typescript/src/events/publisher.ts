@@ -4,6 +4,7 @@ import { AlmanacError, cancelled, closedError, itemError, UnknownOutcomeError } 
 import { activeTraceparent, withTraceparent } from "../core/tracing.js";
 import { enumName, millis, toDate } from "../core/values.js";
 import { Events, type NewEvent, PublishOutcome, type PublishResponse } from "../gen/almanac/v1/events_pb.js";
+import { kindOf } from "../transport/admission.js";
 import { fitsBatch, splitRejected } from "../transport/batch.js";
 import { attemptShare, type CallOptions } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
@@ -64,7 +65,7 @@ export class Publisher {
       const enqueue = (place: Place): void => this.#enqueue(topic, event, ms, signal, place, settle);
       const place = window.tryEnter(bytes, deadline);
       if (place) enqueue(place);
-      else window.wait(bytes, deadline, signal, enqueue, settle);
+      else window.wait(kindOf(Events.method.publish, { topic }), bytes, deadline, signal, enqueue, settle);
     });
   }
 

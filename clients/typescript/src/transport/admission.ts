@@ -1,6 +1,6 @@
 import type { DescMethod } from "@bufbuild/protobuf";
-import { Events } from "../gen/almanac/v1/events_pb.js";
-import { KV } from "../gen/almanac/v1/kv_pb.js";
+import { Events, type PublishRequest } from "../gen/almanac/v1/events_pb.js";
+import { type CommitRequest, KV, type PutRequest } from "../gen/almanac/v1/kv_pb.js";
 import { Records } from "../gen/almanac/v1/records_pb.js";
 import { Schedules } from "../gen/almanac/v1/schedules_pb.js";
 import { Transactions } from "../gen/almanac/v1/transactions_pb.js";
@@ -38,6 +38,15 @@ export class Windows {
     if (!windowed.has(method)) return undefined;
     return onlyReads ? this.reads : this.writes;
   }
+}
+
+/** Returns a text that is equal for requests that probably wait for the same thing. */
+export function kindOf(method: DescMethod, request: object): string {
+  const { topic, keyspace, items } = request as Partial<
+    Pick<PublishRequest, "topic"> & Pick<PutRequest, "keyspace"> & Pick<CommitRequest, "items">
+  >;
+  const publish = items?.map(({ item }) => item).find((item) => item.case === "publish");
+  return `${method.parent.name}.${method.name} ${topic ?? keyspace ?? publish?.value.topic ?? ""}`;
 }
 
 /** Estimates the size of a request, which can be encoded only once it has its request ID. */

@@ -12,7 +12,7 @@ import { AlmanacError, closedError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
 import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
 import type { RequestId } from "../gen/almanac/v1/request_pb.js";
-import { estimateSize, Windows } from "./admission.js";
+import { estimateSize, kindOf, Windows } from "./admission.js";
 import { Call, type ConnectionState, type Policy } from "./call.js";
 import { parseEndpoint } from "./http.js";
 import { fieldTooNew, levelOf, newerFields } from "./level.js";
@@ -79,7 +79,9 @@ export class Connection implements ConnectionState {
       const bytes = estimateSize(init);
       place =
         window.tryEnter(bytes, call.deadline) ??
-        (await new Promise<Place>((admit, fail) => window.wait(bytes, call.deadline, policy.signal, admit, fail)));
+        (await new Promise<Place>((admit, fail) =>
+          window.wait(kindOf(method, request), bytes, call.deadline, policy.signal, admit, fail),
+        ));
     }
     let failure: { error: unknown } | undefined;
     try {

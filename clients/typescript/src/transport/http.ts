@@ -61,10 +61,11 @@ export class Http {
 
   /**
    * Sends a request for no cluster, which a node rejects with the ID of its own. It returns "" for
-   * any other response, and undefined if there is none.
+   * any other response, and undefined if there is none. It closes its connection, so that a load
+   * balancer can choose another node for the next one.
    */
   async clusterId(attempt: Attempt): Promise<string | undefined> {
-    const headers = { "content-type": "application/proto", "almanac-cluster": "none" };
+    const headers = { "content-type": "application/proto", "almanac-cluster": "none", connection: "close" };
     try {
       const response = await this.#send(attempt, Cluster.method.level, headers, new Uint8Array());
       await readAll(response, attempt);

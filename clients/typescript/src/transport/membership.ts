@@ -2,14 +2,19 @@ import { now, startTimer, stopTimer } from "../core/clock.js";
 import { AlmanacError, TransportError } from "../core/errors.js";
 import { Failure } from "./retry.js";
 
-/** How long a new client waits for its other endpoints once one has responded. */
+/** How long a client waits for its other endpoints once one has responded. */
 const surveyPatience = 500;
+/** Another cluster replaces the client's only after this many surveys, because a load balancer may lead to both. */
+const successionSurveys = 20;
+const successionInterval = 150;
 /** How often the client asks for the nodes' addresses, with a request that it sends anyway. */
 const discoveryInterval = 1000;
 /** After this time without a response, another program may be listening at a learned address. */
 const proofLifetime = 5000;
 /** Learned addresses are used if all endpoints have failed within this time. */
 const failureMemory = 60_000;
+/** How often the client first probes its endpoints while it uses a learned address. */
+const firstReturnInterval = 1000;
 
 /** The status with which a node rejects a request for another cluster. */
 const misdirected = 421;
@@ -33,6 +38,11 @@ export class Membership {
   readonly #allows: (address: string) => boolean;
   /** It is unset until an endpoint has responded. */
   #own: Identity | undefined;
+  /** When a node last showed the ID of that cluster. */
+  #seenAt = 0;
+  /** The IDs of replaced clusters. */
+  readonly #former = new Set<string>();
+  #seekingSuccessor = false;
   #learned: string[] = [];
   /** Whether an endpoint has ever looked like a node. */
   #direct = false;
@@ -43,6 +53,11 @@ export class Membership {
   readonly #provenAt = new Map<string, number>();
   /** When each endpoint last failed. */
   readonly #failedAt = new Map<string, number>();
+  /** An endpoint that has responded to a probe since it last failed. */
+  #recovered: string | undefined;
+  #returnAt = 0;
+  /** It doubles with each return, because a node that is cut off from the others responds to probes too. */
+  #returnInterval = firstReturnInterval;
 
   /** `allows` reports whether the client's credentials may go to an address. */
   constructor(endpoints: readonly string[], probe: Probe, allows: (address: string) => boolean) {
@@ -61,10 +76,11 @@ export class Membership {
   observe(address: string, status: number, id: string | undefined, nodes: string | undefined): void {
     if (id && !this.#own?.id) this.#own = { address, id };
     if (id && this.#own && id !== this.#own.id) {
-      if (this.endpoints.includes(address)) void this.#shareSurvey(); // Its cluster may have replaced ours.
+      if (this.endpoints.includes(address)) void this.#seekSuccessor();
       const error = twoClusters(TransportError, "unavailable", { address, id }, this.#own);
       throw new Failure(error, status === misdirected ? "not sent" : "unknown");
     }
+    if (id) this.#seenAt = now();
     if (id && status === misdirected) {
       throw new Failure(
         new TransportError("unavailable", `another cluster has replaced that of ${address}`),
@@ -96,7 +112,11 @@ export class Membership {
   /** Returns the address to use after one has failed. It never waits for a learned one, which may be unreachable. */
   after(failed: string): string {
     const time = now();
-    if (this.endpoints.includes(failed)) this.#failedAt.set(failed, time);
+    if (this.endpoints.includes(failed)) {
+      this.#failedAt.set(failed, time);
+      this.#recovered = undefined;
+      this.#returnAt = time + this.#returnInterval;
+    }
     this.#provenAt.delete(failed);
     const allFailed = this.endpoints.every((each) => time - (this.#failedAt.get(each) ?? -Infinity) < failureMemory);
     const spare = allFailed ? this.#learned : [];
@@ -105,6 +125,23 @@ export class Membership {
     }
     const ring = [...this.endpoints, ...spare.filter((address) => address === failed || this.#isProven(address))];
     return ring[(ring.indexOf(failed) + 1) % ring.length] as string;
+  }
+
+  /** Returns the address to use instead of a learned one once an endpoint works again, which may be a proxy. */
+  preferred(address: string): string {
+    if (this.endpoints.includes(address)) return address;
+    if (this.#recovered) return this.#recovered;
+    if (now() >= this.#returnAt) {
+      this.#returnAt = now() + this.#returnInterval;
+      for (const endpoint of this.endpoints) void this.#checkRecovery(endpoint);
+    }
+    return address;
+  }
+
+  async #checkRecovery(endpoint: string): Promise<void> {
+    if ((await this.#identify(endpoint)) !== this.#own?.id || this.#recovered) return;
+    this.#recovered = endpoint;
+    this.#returnInterval = Math.min(2 * this.#returnInterval, failureMemory);
   }
 
   #learn(nodes: string): void {
@@ -131,7 +168,12 @@ export class Membership {
   }
 
   #identify(address: string): Promise<string | undefined> {
-    const probe = this.#probes.get(address) ?? this.#probe(address).finally(() => this.#probes.delete(address));
+    const ask = async (): Promise<string | undefined> => {
+      const id = await this.#probe(address).finally(() => this.#probes.delete(address));
+      if (id && id === this.#own?.id) this.#seenAt = now();
+      return id;
+    };
+    const probe = this.#probes.get(address) ?? ask();
     this.#probes.set(address, probe);
     return probe;
   }
@@ -144,45 +186,57 @@ export class Membership {
     return this.#survey;
   }
 
-  /** Returns what the endpoints have shown, or nothing if the client's cluster is still there. */
+  /** Returns what the endpoints that respond have shown. */
   async #collect(): Promise<Identity[]> {
-    const own = this.#own?.id;
     const shown: Identity[] = [];
     const { promise, resolve } = Promise.withResolvers<Identity[]>();
     let timer: NodeJS.Timeout | undefined;
     const ask = async (address: string): Promise<void> => {
       const id = await this.#identify(address);
-      if (own && id === own) {
-        this.#own = { address, id };
-        resolve([]);
-      } else if (id !== undefined && this.endpoints.includes(address)) {
-        shown.push({ address, id });
-        if (!own) timer ??= startTimer(surveyPatience, () => resolve(shown));
-      }
+      if (id === undefined) return;
+      shown.push({ address, id });
+      timer ??= startTimer(surveyPatience, () => resolve(shown));
     };
-    void Promise.all([...this.endpoints, ...this.#learned].map(ask)).then(() => resolve(shown));
+    void Promise.all(this.endpoints.map(ask)).then(() => resolve(shown));
     return promise.finally(() => stopTimer(timer));
   }
 
-  /**
-   * Adopts the cluster that the endpoints have shown. Only a majority of them can replace an earlier
-   * one, because a single node may have lost its disk while the others are down.
-   */
+  /** Adopts the client's first cluster. */
   #choose(responses: Identity[]): AlmanacError | undefined {
     const shown = responses.filter(({ id }) => id);
     const [first] = shown;
-    if (!first) {
-      this.#own ??= responses[0];
-      return undefined;
-    }
-    const rival = shown.find(({ id }) => id !== first.id);
-    if (rival) return twoClusters(AlmanacError, "invalid_argument", first, rival);
-    if (!this.#own?.id || 2 * shown.length > this.endpoints.length) {
-      this.#own = first;
-      this.#learned = [];
-      this.#provenAt.clear();
-    }
+    const rival = shown.find(({ id }) => id !== first?.id);
+    if (first && rival) return twoClusters(AlmanacError, "invalid_argument", first, rival);
+    this.#own ??= first ?? responses[0];
     return undefined;
+  }
+
+  /** Adopts another cluster if the endpoints keep showing it. It never returns to an earlier one. */
+  async #seekSuccessor(): Promise<void> {
+    if (this.#seekingSuccessor) return;
+    this.#seekingSuccessor = true;
+    const successor = await this.#awaitSuccessor();
+    this.#seekingSuccessor = false;
+    if (!successor || !this.#own) return;
+    this.#former.add(this.#own.id);
+    this.#own = successor;
+    this.#learned = [];
+    this.#provenAt.clear();
+  }
+
+  /** It takes a majority of the endpoints, because a single node may have lost its disk while the others are down. */
+  async #awaitSuccessor(): Promise<Identity | undefined> {
+    const began = now();
+    for (const address of this.#learned) void this.#identify(address);
+    let successor: Identity | undefined;
+    for (let i = 0; i < successionSurveys; i++) {
+      await new Promise<void>((resolve) => startTimer(successionInterval, resolve).unref());
+      const shown = (await this.#collect()).filter(({ id }) => id);
+      successor ??= shown[0];
+      const agreed = shown.every(({ id }) => id === successor?.id && !this.#former.has(id));
+      if (!agreed || 2 * shown.length <= this.endpoints.length || this.#seenAt >= began) return undefined;
+    }
+    return successor;
   }
 }
 

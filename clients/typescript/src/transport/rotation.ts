@@ -11,6 +11,7 @@ export class Rotation {
   }
 
   get current(): string {
+    this.#current = this.#membership.preferred(this.#current);
     return this.#current;
   }
 

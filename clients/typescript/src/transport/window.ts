@@ -18,6 +18,9 @@ const maxTarget = 5000;
 const stallInterval = 1000;
 /** How many target delays a call must have left when it is sent, or it would be wasted work. */
 const reservedDelays = 4;
+/** These bound what the calls that pass the queue add to an overload. */
+const maxPassing = 16;
+const maxPassingBytes = 64 << 10;
 
 /** A call's share of a window. */
 export interface Place {
@@ -28,11 +31,14 @@ export interface Place {
   readonly waited: number;
   /** The bytes that were in flight when it entered. */
   readonly ahead: number;
+  /** The kind of a call that has passed the queue. */
+  readonly passed?: string;
 }
 
 interface Waiter {
-  /** It is undefined once the call has given up. */
-  admit: (() => void) | undefined;
+  readonly bytes: number;
+  /** It is undefined once the call has given up, or has passed the queue. */
+  admit: ((passes?: boolean) => void) | undefined;
   next?: Waiter | undefined;
 }
 
@@ -45,6 +51,10 @@ export class Window {
   #inFlight = 0;
   #first: Waiter | undefined;
   #last: Waiter | undefined;
+  /** The waiting calls of each kind, in order. */
+  readonly #kinds = new Map<string, Set<Waiter>>();
+  /** The kinds of which a call has passed the queue, and is in flight. */
+  readonly #passing = new Set<string>();
   /** The delay without a queue: the lowest since a call last saw none. */
   #base = 0;
   /**
@@ -83,6 +93,7 @@ export class Window {
 
   /** Waits for a place. Unlike a promise, the callback runs before a later call can enter. */
   wait(
+    kind: string,
     bytes: number,
     deadline: number,
     signal: Abort | AbortSignal | undefined,
@@ -92,6 +103,9 @@ export class Window {
     const began = now();
     const end = (): void => {
       waiter.admit = undefined;
+      ofKind.delete(waiter);
+      if (ofKind.size === 0) this.#kinds.delete(kind);
+      else queueMicrotask(() => this.#pass(kind));
       stopTimer(timer);
       removeListener();
     };
@@ -100,11 +114,16 @@ export class Window {
       failed(error);
     };
     const waiter: Waiter = {
-      admit: () => {
+      bytes: callBytes + bytes,
+      admit: (passes) => {
         end();
-        admitted(this.#take(bytes, deadline, now() - began));
+        const waited = now() - began;
+        if (passes) admitted({ bytes: waiter.bytes, deadline, entered: now(), waited, ahead: 0, passed: kind });
+        else admitted(this.#take(bytes, deadline, waited));
       },
     };
+    const ofKind = this.#kinds.get(kind) ?? new Set();
+    this.#kinds.set(kind, ofKind.add(waiter));
     const left = deadline - began;
     const reserve = Math.min(left / 2, reservedDelays * this.#target());
     const timer = startTimer(left - reserve, () => giveUp(notSent(now() - began)));
@@ -116,10 +135,32 @@ export class Window {
     this.#last = waiter;
     this.#stalledSince ??= began;
     this.#scheduleStallCheck();
+    this.#pass(kind);
+  }
+
+  /**
+   * Slow calls can fill a window although the cluster is idle, as when they wait for a rate limit.
+   * One call of each kind may therefore pass the queue at a time. It takes no share of the limit,
+   * and the window learns from it only that it has overtaken others.
+   */
+  #pass(kind: string): void {
+    if (this.#passing.has(kind) || this.#passing.size >= maxPassing) return;
+    const [first] = this.#kinds.get(kind) ?? [];
+    if (!first || first.bytes > maxPassingBytes) return;
+    this.#passing.add(kind);
+    first.admit?.(true);
   }
 
   /** Frees the place of a call that has ended. */
   leave(place: Place, failure?: { error: unknown }): void {
+    const { passed } = place;
+    if (passed !== undefined) {
+      const fast = !failure && now() - place.entered <= this.#targetOf(place) / 2;
+      if (fast) this.#fastEntered = Math.max(this.#fastEntered, place.entered);
+      this.#passing.delete(passed);
+      queueMicrotask(() => this.#pass(passed)); // Aborted calls leave at once, which must not recurse.
+      return;
+    }
     if (!failure || measuresQueue(failure.error)) this.#learn(place, isQueued(failure?.error));
     this.#inFlight -= place.bytes;
     this.#admitWaiting();

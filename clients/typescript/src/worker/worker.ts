@@ -126,7 +126,7 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #run(): Promise<void> {
-    const setups = stagger(this.#feeds.map((feed) => () => this.#setUp(feed)));
+    const setups = stagger(this.#feeds.map((feed) => (makeWay) => this.#setUp(feed, makeWay)));
     const tasks = [...setups, this.#pollAfter(setups)];
     try {
       await Promise.all(tasks);
@@ -138,9 +138,12 @@ export class PollingWorker<T> implements Worker {
     }
   }
 
-  async #setUp(feed: Feed<T>): Promise<void> {
+  async #setUp(feed: Feed<T>, makeWay: () => void): Promise<void> {
     await setUp(feed.source, this.#stopping.signal, (error) => {
-      if (isRefusal(error)) this.#refused.add(feed);
+      if (isRefusal(error)) {
+        this.#refused.add(feed);
+        makeWay();
+      }
       if (this.#refused.size === this.#feeds.length) throw error;
       this.#reportError(feed, error);
     });
