@@ -1,5 +1,6 @@
 """A client keeps to one cluster, and learns of its nodes."""
 
+import itertools
 import threading
 
 import httpcore
@@ -16,6 +17,12 @@ from almanac.testing import DevNode
 def other():
     with DevNode() as node:
         yield node
+
+
+@pytest.fixture(autouse=True)
+def quick_surveys(monkeypatch):
+    monkeypatch.setattr("almanac._transport.membership._SUCCESSION_INTERVAL", 0)
+    monkeypatch.setattr("almanac._transport.membership._FIRST_RETURN_INTERVAL", 0.05)
 
 
 def stop(proxy):
@@ -63,6 +70,21 @@ def test_client_with_one_endpoint_sends_no_probe_and_follows_a_replacement(proxy
     assert exists(other, name)
 
 
+def test_client_keeps_its_cluster_while_a_load_balancer_also_leads_to_another(proxy, proxied, other, name):
+    proxied.put(name, "first")
+    own, proxy.target = proxy.target, other.endpoint
+    probes = itertools.count(1)
+
+    def balance(_, forward):
+        if next(probes) == 10:
+            proxy.target = own
+        return forward()
+
+    proxy.faults["Level"] = balance
+    proxied.put(name, "second")
+    assert not exists(other, name)
+
+
 def test_worker_moves_only_to_a_learned_address_of_its_cluster(
     almanac, proxy, proxied, second_proxy, third_proxy, other, topic, until
 ):
@@ -77,6 +99,8 @@ def test_worker_moves_only_to_a_learned_address_of_its_cluster(
         until(lambda: learned.bodies("ReceiveAny") and foreign.requests)
         almanac.publish(topic, "")
         assert ran.wait(60)
+        polls, proxy.target = len(proxy.bodies("ReceiveAny")), learned.target
+        until(lambda: len(proxy.bodies("ReceiveAny")) > polls)  # It returns to its endpoint.
     assert {headers["Almanac-Cluster"] for _, headers, _ in foreign.requests} == {"none"}
 
 

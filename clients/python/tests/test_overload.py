@@ -123,7 +123,8 @@ def test_new_call_does_not_overtake_one_that_has_just_been_admitted():
     asyncio.run(main())
 
 
-def test_reads_and_a_workers_calls_pass_a_full_window(almanac, proxy, topic, until):
+def test_reads_and_a_workers_calls_pass_a_full_window(almanac, proxy, topic, until, monkeypatch):
+    monkeypatch.setattr("almanac._transport.window._MAX_PASSING", 0)
     release = threading.Event()
     proxy.faults["Put"] = lambda _, forward: release.wait(60) and forward()
     almanac.publish(topic, "with a step")
@@ -187,3 +188,15 @@ def test_window_shrinks_for_an_overtaken_call_only_if_that_has_starved(overtaken
     for size, _, _, ahead, _ in slow[25:]:
         window.leave((size, now + 15, now - 5, ahead, waited))
     assert (window.try_enter(10_000, now + 30) is None) == shrinks
+
+
+def test_one_call_of_each_kind_passes_the_queue_at_a_time():
+    async def main():
+        window, deadline = Window(), time.monotonic() + 30
+        window.try_enter(2**30, deadline)
+        calls = [asyncio.create_task(window.wait(0, deadline, kind)) for kind in ("slow", "slow", "put", "put", "put")]
+        window.leave(await calls[2])
+        await calls[3]
+        assert [call.done() for call in calls] == [True, False, True, True, False]
+
+    asyncio.run(main())

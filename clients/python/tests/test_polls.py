@@ -144,6 +144,8 @@ def test_refused_queue_stops_its_worker_only_if_that_has_no_other(proxy, proxied
     refused, _ = declare(proxied, f"{name}-refused", 3)
     queues, tasks = declare(proxied, name, 1)
     monkeypatch.setattr("almanac._worker.worker.RANGE_PATIENCE", 0)
+    monkeypatch.setattr("almanac._worker.worker._MAX_CONCURRENT_SETUPS", 1)
+    monkeypatch.setattr("almanac._worker.worker._SETUP_PATIENCE", 3600)
     with proxied.start_serving([refused[0], *queues]):
         until(lambda: "retries a failed setup: too_large" in logged())
         assert tasks[0].enqueue().result(TIMEOUT) == 7

@@ -714,7 +714,7 @@ class AsyncAlmanac:
         # Each event takes its own place, so that a batch contains only those that still have time.
         deadline = time.monotonic() + state.session.timeout
         window, size = state.session.writes, event.ByteSize()
-        place = window.try_enter(size, deadline) or await window.wait(size, deadline)
+        place = window.try_enter(size, deadline) or await window.wait(size, deadline, (api.Events.Publish.path, topic))
         try:
             published = await state.publishers[topic].submit(event, deadline, size)
         except BaseException as error:

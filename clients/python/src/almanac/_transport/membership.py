@@ -16,14 +16,19 @@ from almanac._core.errors import AlmanacError, NotSentError, unknown_outcome
 from almanac._transport.http import Connections, header, parse_endpoint
 
 _PROBE_TIMEOUT = 5.0
-# A new client waits this long for its other endpoints once one has responded.
+# A client waits this long for its other endpoints once one has responded.
 _SURVEY_PATIENCE = 0.5
+# Another cluster replaces the client's only after this many surveys in a row, because a load
+# balancer may lead to both.
+_SUCCESSION_SURVEYS, _SUCCESSION_INTERVAL = 20, 0.15
 # At this interval, the client asks for the nodes' addresses, with a request that it sends anyway.
 _DISCOVERY_INTERVAL = 1.0
 # After this time without a response, another program may be listening at a learned address.
 _PROOF_LIFETIME = 5.0
 # Learned addresses are used if all endpoints have failed within this time.
 _FAILURE_MEMORY = 60.0
+# While it uses a learned address, the client first probes its endpoints at this interval.
+_FIRST_RETURN_INTERVAL = 1.0
 _MISDIRECTED = 421  # A node has rejected a request for another cluster.
 _REMEDY = (
     "correct the endpoints, or stop the node that has founded a second cluster; "
@@ -48,6 +53,9 @@ class Membership:
         self._connections = connections
         self._allows = allows
         self._own: _Identity | None = None  # until an endpoint has responded
+        self._seen_at = -math.inf  # when a node last showed the ID of that cluster
+        self._former: set[str | None] = set()  # the IDs of replaced clusters
+        self._succession: asyncio.Task[None] | None = None
         self._learned: list[httpx.URL] = []
         self._direct = False  # An endpoint has looked like a node.
         self._discover_at = -math.inf
@@ -55,6 +63,10 @@ class Membership:
         self._probes: dict[httpx.URL, asyncio.Task[_Identity]] = {}
         self._proven_at: dict[httpx.URL, float] = {}  # by learned address
         self._failed_at = dict.fromkeys(endpoints, -math.inf)
+        self._recovered: httpx.URL | None = None  # an endpoint that has responded since it failed
+        self._return_at = -math.inf
+        # This doubles with each return, because a node that is cut off responds to probes too.
+        self._return_interval = _FIRST_RETURN_INTERVAL
 
     @property
     def _own_id(self) -> str | None:
@@ -103,6 +115,8 @@ class Membership:
         now = time.monotonic()
         if failed in self._failed_at:
             self._failed_at[failed] = now
+            self._recovered = None
+            self._return_at = now + self._return_interval
         self._proven_at.pop(failed, None)
         spare = self._learned if now - min(self._failed_at.values()) < _FAILURE_MEMORY else []
         for address in spare:
@@ -111,9 +125,24 @@ class Membership:
         ring = [*self.endpoints, *(address for address in spare if address == failed or self._is_proven(address))]
         return ring[(ring.index(failed) + 1) % len(ring)] if failed in ring else ring[0]
 
+    def preferred(self, address: httpx.URL) -> httpx.URL:
+        """Replace a learned address once an endpoint works again, because that may be a proxy."""
+        if id(address) in self._endpoint_objects:
+            return address
+        if not self._recovered and time.monotonic() >= self._return_at:
+            self._return_at = time.monotonic() + self._return_interval
+            for endpoint in self.endpoints:
+                self._identify(endpoint).add_done_callback(self._check_recovery)
+        return self._recovered or address
+
+    def _check_recovery(self, probe: asyncio.Task[_Identity]) -> None:
+        if not probe.cancelled() and probe.result().id == self._own_id and not self._recovered:
+            self._recovered = probe.result().address
+            self._return_interval = min(2 * self._return_interval, _FAILURE_MEMORY)
+
     async def close(self) -> None:
         self._learned = []
-        tasks = [task for task in (self._survey, *self._probes.values()) if task]
+        tasks = [task for task in (self._survey, self._succession, *self._probes.values()) if task]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -122,10 +151,11 @@ class Membership:
         if not self._own or not self._own.id:
             self._own = shown
         if shown.id != self._own.id:
-            if shown.address in self.endpoints:  # Its cluster may have replaced ours.
-                self._share_survey()
+            if shown.address in self.endpoints and (not self._succession or self._succession.done()):
+                self._succession = asyncio.create_task(self._seek_successor())
             message = _two_clusters(shown, self._own)
             raise unknown_outcome(message) if executed else NotSentError("unavailable", message, _REMEDY)
+        self._seen_at = time.monotonic()
         if not executed:
             raise NotSentError("unavailable", f"another cluster has replaced that of {shown.address}")
 
@@ -153,15 +183,18 @@ class Membership:
 
     async def _probe(self, address: httpx.URL) -> _Identity:
         """Send a request for no cluster, which a node rejects with the ID of its own."""
-        headers = {"Content-Type": "application/proto", "Almanac-Cluster": "none"}
+        # A load balancer can choose another node only for a new connection.
+        headers = {"Content-Type": "application/proto", "Almanac-Cluster": "none", "Connection": "close"}
         try:
             async with self._connections.post(address, api.Cluster.Level.path, headers, b"", _PROBE_TIMEOUT) as reply:
                 await reply.aread()
         except AlmanacError:
             return _Identity(address, None)
         id = _text(reply, b"almanac-cluster")
-        if id and id == self._own_id and address not in self.endpoints:
-            self._proven_at[address] = time.monotonic()
+        if id and id == self._own_id:
+            self._seen_at = time.monotonic()
+            if address not in self.endpoints:
+                self._proven_at[address] = self._seen_at
         return _Identity(address, id)
 
     def _share_survey(self) -> asyncio.Task[AlmanacError | None]:
@@ -173,40 +206,47 @@ class Membership:
         return self._survey
 
     async def _collect(self) -> list[_Identity]:
-        """Return what the endpoints have shown, or nothing if the client's cluster still exists."""
-        own = self._own_id
+        """Return what the endpoints that respond have shown."""
         shown: list[_Identity] = []
-        pending = {self._identify(address) for address in (*self.endpoints, *self._learned)}
+        pending = set(map(self._identify, self.endpoints))
         while pending:
-            if shown and not own:
+            if shown:
                 done, _ = await asyncio.wait(pending, timeout=_SURVEY_PATIENCE)
                 pending = set()
             else:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            for identity in (probe.result() for probe in done):
-                if own and identity.id == own:
-                    self._own = identity
-                    return []
-                if identity.id is not None and identity.address in self.endpoints:
-                    shown.append(identity)
+            shown += [probe.result() for probe in done if probe.result().id is not None]
         return shown
 
     def _choose(self, responses: list[_Identity]) -> AlmanacError | None:
-        """Adopt the cluster that the endpoints have shown.
-
-        Only a majority of them can replace an earlier one, because a single node may have lost its
-        disk while the others are down.
-        """
+        """Adopt the client's first cluster."""
         shown = [identity for identity in responses if identity.id]
-        if not shown:
-            self._own = self._own or next(iter(responses), None)
-        elif rivals := [identity for identity in shown if identity.id != shown[0].id]:
+        if rivals := [identity for identity in shown if identity.id != shown[0].id]:
             return AlmanacError("invalid_argument", _two_clusters(shown[0], rivals[0]), _REMEDY)
-        elif not self._own_id or 2 * len(shown) > len(self.endpoints):
-            self._own = shown[0]
-            self._learned = []
-            self._proven_at.clear()
+        self._own = self._own or next(iter(shown or responses), None)
         return None
+
+    async def _seek_successor(self) -> None:
+        """Adopt another cluster if the endpoints keep showing it, but never an earlier one.
+
+        It takes a majority of them, because a single node may have lost its disk while the others
+        are down.
+        """
+        began = time.monotonic()
+        for address in self._learned:
+            self._identify(address)
+        ids: set[str | None] = set()
+        for _ in range(_SUCCESSION_SURVEYS):
+            await asyncio.sleep(_SUCCESSION_INTERVAL)
+            shown = [identity for identity in await self._collect() if identity.id]
+            ids |= {identity.id for identity in shown}
+            agreed = len(ids) == 1 and 2 * len(shown) > len(self.endpoints)
+            if not agreed or ids <= self._former or self._seen_at >= began:
+                return
+        self._former.add(self._own_id)
+        self._own = shown[0]
+        self._learned = []
+        self._proven_at.clear()
 
 
 def _text(response: httpcore.Response, name: bytes) -> str:

@@ -182,7 +182,8 @@ class Session:
             window = self._reads if effect is Effect.READ else self.writes
         place, size = None, request.ByteSize()
         if window and waited is None:
-            place = window.try_enter(size, retry.deadline) or await window.wait(size, retry.deadline)
+            place = window.try_enter(size, retry.deadline)
+            place = place or await window.wait(size, retry.deadline, _kind_of(method.path, request))
         # A node that hangs must not cost a whole attempt on top of the time in the window.
         stalled_for = window.stalled_for if window else 0
         request_id = None if effect is Effect.READ else getattr(request, "request_id", None)
@@ -408,7 +409,7 @@ class Session:
     ) -> AsyncIterator[httpcore.Response]:
         """Send a request to the current node, and learn from the response or the failure."""
         nodes = nodes or self.nodes
-        node, token = nodes.current, None if path == api.Access.Login.path else self._token
+        node, token = nodes.choose(), None if path == api.Access.Login.path else self._token
         headers["Content-Type"] = "application/proto"
         if token:
             headers["Authorization"] = f"Bearer {token}"
@@ -437,6 +438,13 @@ class Session:
             nodes.fail_over(node)
         if error.reason == "unauthenticated" and self._settings.user and token == self._token:
             self._renew_at = -math.inf
+
+
+def _kind_of(path: str, request: Message) -> tuple[str, str]:
+    """Return a value that is equal for requests that probably wait for the same thing."""
+    if isinstance(request, api.CommitRequest):
+        return path, next((item.publish.topic for item in request.items if item.HasField("publish")), "")
+    return path, getattr(request, "topic", "") or getattr(request, "keyspace", "")
 
 
 def _silence(timeout: float) -> float:

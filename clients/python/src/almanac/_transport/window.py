@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from collections import deque
+from collections import OrderedDict, deque
+from collections.abc import Hashable
 from typing import NamedTuple
 
 from almanac._core.errors import AlmanacError, NotSentError
@@ -20,6 +21,8 @@ _MAX_TARGET = 5.0
 _STALL_INTERVAL = 1.0
 # A call must have this many target delays left when it is sent, or it would be wasted work.
 _RESERVED_DELAYS = 4
+# These bound what the calls that pass the queue add to an overload.
+_MAX_PASSING, _MAX_PASSING_BYTES = 16, 64 << 10
 _REMEDY = (
     "the cluster is overloaded or unavailable: check `almanac cluster status`, "
     "make fewer calls at once, or allow them more time"
@@ -28,8 +31,10 @@ _REMEDY = (
 
 # A call's share of a window has its size, its deadline, when it entered, the bytes that were in
 # flight then, and how long it had waited. It is a plain tuple, because any class would add 2 % to
-# the CPU time of a call.
+# the CPU time of a call. The size is 0 if the call has passed the queue.
 Place = tuple[int, float, float, int, float]
+# A waiting call has its size, its deadline, when it arrived, and the future of its place.
+_Waiter = tuple[int, float, float, asyncio.Future[Place | None]]
 
 
 class _Sample(NamedTuple):
@@ -44,7 +49,9 @@ class Window:
     def __init__(self) -> None:
         self._limit = float(_INITIAL_LIMIT)
         self._in_flight = 0
-        self._waiting: deque[tuple[int, float, float, asyncio.Future[Place | None]]] = deque()
+        self._waiting: deque[_Waiter] = deque()
+        self._kinds: dict[Hashable, OrderedDict[_Waiter, None]] = {}  # the calls in `wait`
+        self._passing: dict[Hashable, Place] = {}  # by kind
         self._resuming = 0  # These calls have been admitted, and will run on the next loop turn.
         # The delay without a queue is the lowest since a call last saw none.
         self._base = 0.0
@@ -82,11 +89,14 @@ class Window:
         self._in_flight = ahead + size
         return size, deadline, time.monotonic(), ahead, 0
 
-    async def wait(self, request_bytes: int, deadline: float) -> Place:
+    async def wait(self, request_bytes: int, deadline: float, kind: Hashable = None) -> Place:
         """Wait for a place, after `try_enter` has found none."""
         loop, began = asyncio.get_running_loop(), time.monotonic()
         admitted: asyncio.Future[Place | None] = loop.create_future()
-        self._waiting.append((_CALL_BYTES + request_bytes, deadline, began, admitted))
+        waiter = _CALL_BYTES + request_bytes, deadline, began, admitted
+        self._waiting.append(waiter)
+        self._kinds.setdefault(kind, OrderedDict())[waiter] = None
+        self._pass(kind)
         self._at_rest = False
         if self._stalled_since is None:
             self._stalled_since = began
@@ -102,6 +112,10 @@ class Window:
             raise
         finally:
             timer.cancel()
+            del self._kinds[kind][waiter]
+            if not self._kinds[kind]:
+                del self._kinds[kind]
+            self._pass(kind)
             if admitted.done() and not admitted.cancelled() and admitted.result():
                 self._resuming -= 1
                 self._admit_waiting()
@@ -111,10 +125,33 @@ class Window:
             raise NotSentError("deadline_exceeded", message, _REMEDY)
         return place
 
+    def _pass(self, kind: Hashable) -> None:
+        """Let the first call of a kind pass the queue, unless an earlier one is doing so.
+
+        Slow calls can fill a window although the cluster is idle, as when they wait for a rate
+        limit. A call that passes takes no share of the limit, and the window learns from it only
+        that it has overtaken others.
+        """
+        if kind in self._passing or len(self._passing) >= _MAX_PASSING or kind not in self._kinds:
+            return
+        size, deadline, began, admitted = next(iter(self._kinds[kind]))
+        if size <= _MAX_PASSING_BYTES and not admitted.done():
+            now = time.monotonic()
+            self._passing[kind] = 0, deadline, now, 0, now - began
+            admitted.set_result(self._passing[kind])
+            self._resuming += 1
+
     def leave(self, place: Place, error: BaseException | None = None) -> None:
         """Free the place of a call that has ended."""
         size, _, entered, ahead, _ = place
         delay = time.monotonic() - entered
+        if not size:
+            if error is None and delay <= self._target_of(place) / 2:
+                self._fast_entered = max(self._fast_entered, entered)
+            kind = next(kind for kind, passing in self._passing.items() if passing is place)
+            del self._passing[kind]
+            self._pass(kind)
+            return
         if error is None and delay < _QUEUE_DELAY and self._at_rest:  # A shortcut for nearly all calls.
             if delay < self._base or (ahead < _MIN_LIMIT and self._in_flight - size < _MIN_LIMIT):
                 self._base = delay

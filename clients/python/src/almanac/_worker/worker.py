@@ -6,7 +6,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -159,14 +159,15 @@ class AsyncWorker:
 
     async def _set_up(self, feed: Feed, turns: asyncio.Semaphore) -> None:
         try:
-            async with briefly(turns, _SETUP_PATIENCE):
-                await feed.set_up(partial(self._note_refusal, feed))
+            async with briefly(turns, _SETUP_PATIENCE) as make_way:
+                await feed.set_up(partial(self._note_refusal, feed, make_way))
         except Exception:
             self._slots.stop()
             raise
         self._slots.changed.set()
 
-    def _note_refusal(self, feed: Feed, error: AlmanacError) -> None:
+    def _note_refusal(self, feed: Feed, make_way: Callable[[], None], error: AlmanacError) -> None:
+        make_way()
         feed.refused = True
         if all(each.refused for each in self._consumers):
             raise error
