@@ -13,6 +13,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
@@ -25,8 +26,12 @@ const (
 	// identityLevel is the feature level from which all nodes report the ID.
 	identityLevel   = 10
 	identityTimeout = 5 * time.Second
-	// surveyPatience is how long a new client waits for its other endpoints once one has responded.
+	// surveyPatience is how long a client waits for its other endpoints once one has responded.
 	surveyPatience = 500 * time.Millisecond
+	// Another cluster replaces the client's only after this many surveys in a row, because a load
+	// balancer may lead to both.
+	successionSurveys  = 20
+	successionInterval = 150 * time.Millisecond
 )
 
 // identity says that an address belongs to a cluster. The ID is empty if the node does not show it.
@@ -43,6 +48,7 @@ type membership struct {
 	pool    *Pool
 	own     atomic.Pointer[identity] // nil until an endpoint has responded to a survey
 	surveys singleflight.Group
+	former  []string // the IDs of replaced clusters; only seekSuccessor uses them
 }
 
 // admit returns an error unless the server may receive calls.
@@ -59,7 +65,14 @@ func (m *membership) admit(ctx context.Context, s *Server) *rpcerr.Error {
 	if e != nil || m.accepts(s, id) {
 		return e
 	}
-	if m.isEndpoint(s) { // Another cluster may have replaced ours.
+	switch {
+	case !m.isEndpoint(s):
+	case m.settled():
+		m.surveys.DoChan("successor", func() (any, error) {
+			m.seekSuccessor()
+			return nil, nil
+		})
+	default: // The endpoint is the first to show an ID.
 		if e := m.survey(ctx); e != nil || m.accepts(s, id) {
 			return e
 		}
@@ -99,11 +112,20 @@ func (m *membership) isEndpoint(s *Server) bool {
 	return slices.ContainsFunc(m.pool.endpoints, func(e *Server) bool { return e.address == s.address })
 }
 
-// survey asks the known addresses for their cluster, and chooses the client's. Concurrent calls
-// share one survey, which therefore does not end with ctx.
+// settled reports whether the client knows the ID of its cluster.
+func (m *membership) settled() bool {
+	own := m.own.Load()
+	return own != nil && own.id != ""
+}
+
+// survey asks the endpoints for the client's first cluster. Concurrent calls share one survey,
+// which therefore does not end with ctx.
 func (m *membership) survey(ctx context.Context) *rpcerr.Error {
-	shared := m.surveys.DoChan("", func() (any, error) {
-		if e := m.choose(m.collect()); e != nil {
+	shared := m.surveys.DoChan("first", func() (any, error) {
+		if m.settled() {
+			return nil, nil
+		}
+		if e := m.choose(collect(m.pool.ctx, m.pool.endpoints)); e != nil {
 			return nil, e
 		}
 		return nil, nil
@@ -112,53 +134,38 @@ func (m *membership) survey(ctx context.Context) *rpcerr.Error {
 	return e
 }
 
-// collect returns what the endpoints have shown, or nothing if the client's cluster is still there.
-func (m *membership) collect() (shown []identity) {
-	ctx, cancel := context.WithCancel(m.pool.ctx)
+// collect returns what the servers that respond have shown.
+func collect(ctx context.Context, servers []*Server) (shown []identity) {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	own := m.own.Load()
-	settled := own != nil && own.id != ""
-	servers := m.pool.endpoints
-	if settled {
-		servers = m.pool.Candidates(servers[0])
-	}
-	type result struct {
-		server *Server
-		id     string
-		err    *rpcerr.Error
-	}
-	results := make(chan result, len(servers))
+	results := make(chan *identity, len(servers))
 	for _, s := range servers {
 		go func() {
-			id, e := s.identify(ctx)
-			results <- result{s, id, e}
+			if id, e := s.identify(ctx); e == nil {
+				results <- &identity{s.address, id}
+			} else {
+				results <- nil
+			}
 		}()
 	}
 	var impatient <-chan time.Time
 	for range servers {
-		var r result
 		select {
-		case r = <-results:
+		case r := <-results:
+			if r != nil {
+				shown = append(shown, *r)
+			}
 		case <-impatient:
 			return shown
 		}
-		switch {
-		case r.err != nil:
-		case settled && r.id == own.id:
-			m.own.Store(&identity{r.server.address, r.id})
-			return nil
-		case m.isEndpoint(r.server):
-			shown = append(shown, identity{r.server.address, r.id})
-		}
-		if !settled && len(shown) > 0 && impatient == nil {
+		if len(shown) > 0 && impatient == nil {
 			impatient = time.After(surveyPatience)
 		}
 	}
 	return shown
 }
 
-// choose adopts the cluster that the endpoints have shown. Only a majority of them can replace an
-// earlier one, because a single node may have lost its disk while the others are down.
+// choose adopts the cluster that the endpoints have shown.
 func (m *membership) choose(shown []identity) *rpcerr.Error {
 	if len(shown) == 0 {
 		return nil
@@ -168,16 +175,72 @@ func (m *membership) choose(shown []identity) *rpcerr.Error {
 		m.own.CompareAndSwap(nil, &identity{})
 		return nil
 	}
-	own := m.own.Load()
-	settled := own != nil && own.id != ""
-	rival := slices.IndexFunc(shown, func(i identity) bool { return i.id != shown[0].id })
-	switch {
-	case rival >= 0 && !settled:
+	if rival := slices.IndexFunc(shown, func(i identity) bool { return i.id != shown[0].id }); rival >= 0 {
 		return errTwoClusters(rpcerr.ReasonInvalid, shown[0], shown[rival])
-	case rival < 0 && (!settled || 2*len(shown) > len(m.pool.endpoints)):
-		m.own.Store(&shown[0])
 	}
+	m.own.Store(&shown[0])
 	return nil
+}
+
+// seekSuccessor adopts another cluster if the endpoints keep showing it, while no known address
+// shows the client's own. It never returns to an earlier one.
+func (m *membership) seekSuccessor() {
+	ctx, cancel := context.WithCancel(m.pool.ctx)
+	defer cancel()
+	own := m.own.Load()
+	for _, s := range m.pool.Candidates(m.pool.endpoints[0]) {
+		go func() {
+			if id, _ := s.identify(ctx); id == own.id {
+				cancel()
+			}
+		}()
+	}
+	var successor identity
+	for i := range successionSurveys {
+		if retry.Sleep(ctx, successionInterval, nil) != nil {
+			return
+		}
+		shown, agreed := m.consensus(ctx)
+		changed := i > 0 && shown.id != successor.id
+		if !agreed || changed || shown.id == own.id || slices.Contains(m.former, shown.id) {
+			return
+		}
+		successor = shown
+	}
+	m.former = append(m.former, own.id)
+	m.own.Store(&successor)
+}
+
+// consensus returns the only cluster that the endpoints show on new connections. It takes a
+// majority of them, because a single node may have lost its disk while the others are down.
+func (m *membership) consensus(ctx context.Context) (_ identity, agreed bool) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var fresh []*Server
+	for _, s := range m.pool.endpoints {
+		fresh = append(fresh, m.pool.OwnConnection(ctx, s))
+	}
+	shown := slices.DeleteFunc(collect(ctx, fresh), func(i identity) bool { return i.id == "" })
+	if 2*len(shown) <= len(fresh) {
+		return identity{}, false
+	}
+	return shown[0], !slices.ContainsFunc(shown, func(i identity) bool { return i.id != shown[0].id })
+}
+
+// refreshLevel asks a node of the client's cluster whether that has reached identityLevel. Without
+// a prompt response, the last known level applies.
+func (m *membership) refreshLevel(ctx context.Context) {
+	if !m.settled() || m.pool.Options.level.Load() >= identityLevel {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, surveyPatience)
+	defer cancel()
+	for _, s := range m.pool.Candidates(m.pool.current()) {
+		if id, _ := s.knownIdentity(); id == m.own.Load().id {
+			_, _ = s.awaitLevel(ctx, 0)
+			return
+		}
+	}
 }
 
 func errTwoClusters(reason rpcerr.Reason, a, b identity) *rpcerr.Error {
@@ -226,6 +289,8 @@ func (s *Server) requestIdentity() (any, error) {
 	shown := &shownIdentity{connection: s.latest.Load()}
 	if ids := header.Get(identityService); len(ids) > 0 {
 		shown.id = ids[0]
+	} else if !s.membership.isEndpoint(s) {
+		s.membership.refreshLevel(ctx)
 	}
 	s.shown.Store(shown)
 	return shown.id, nil

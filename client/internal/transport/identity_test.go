@@ -39,18 +39,22 @@ func (n *identifiedNode) Check(
 	return new(healthpb.HealthCheckResponse), grpc.SetHeader(ctx, metadata.Pairs(identityService, n.id))
 }
 
+func (n *identifiedNode) listen(t *testing.T) *bufconn.Listener {
+	l, s := bufconn.Listen(1<<16), grpc.NewServer()
+	healthpb.RegisterHealthServer(s, n)
+	almanacv1.RegisterClusterServer(s, clienttest.Cluster{})
+	go func() { _ = s.Serve(l) }()
+	t.Cleanup(s.Stop)
+	return l
+}
+
 // firstCall makes the first call of a client whose endpoints are a:1, b:1 and so on.
 func firstCall(t *testing.T, nodes ...*identifiedNode) error {
 	var endpoints []string
 	listeners := map[string]*bufconn.Listener{}
 	for i, n := range nodes {
-		l, s := bufconn.Listen(1<<16), grpc.NewServer()
-		healthpb.RegisterHealthServer(s, n)
-		almanacv1.RegisterClusterServer(s, clienttest.Cluster{})
-		go func() { _ = s.Serve(l) }()
-		t.Cleanup(s.Stop)
 		endpoints = append(endpoints, string(rune('a'+i))+":1")
-		listeners[endpoints[i]] = l
+		listeners[endpoints[i]] = n.listen(t)
 	}
 	dial := grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 		return listeners[address].DialContext(ctx)
@@ -85,6 +89,41 @@ func TestPoolDoesNotProbeItsOnlyEndpoint(t *testing.T) {
 		n := &identifiedNode{id: "x"}
 		if err := firstCall(t, n); err != nil || n.probes.Load() > 0 {
 			t.Errorf("got %v after %d probes", err, n.probes.Load())
+		}
+	})
+}
+
+func TestPoolKeepsItsClusterBehindLoadBalancer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		x, y := (&identifiedNode{id: "x"}).listen(t), (&identifiedNode{id: "y"}).listen(t)
+		var backends atomic.Pointer[[]*bufconn.Listener]
+		var dials atomic.Int64
+		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			all := *backends.Load()
+			return all[int(dials.Add(1))%len(all)].DialContext(ctx)
+		})
+		p := openWith(t, Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{dial}})
+		m := p.Options.membership
+		// admitted returns the clusters that get calls within some seconds of new connections.
+		admitted := func(seconds int, to ...*bufconn.Listener) (ids string) {
+			backends.Store(&to)
+			for range seconds {
+				<-time.After(time.Second)
+				s := p.OwnConnection(t.Context(), p.endpoints[0])
+				if id, _ := s.identify(t.Context()); m.admit(t.Context(), s) == nil && !strings.Contains(ids, id) {
+					ids += id
+				}
+				p.endpoints[0].Redial()
+			}
+			return ids
+		}
+		backends.Store(&[]*bufconn.Listener{x})
+		if e := m.survey(t.Context()); e != nil {
+			t.Fatal(e)
+		}
+		got := []string{admitted(20, y, y, y, x), admitted(1, x), admitted(2, y), admitted(10, y), admitted(10, x)}
+		if strings.Contains(got[0], "y") || strings.Join(got[1:], ",") != "x,,y," {
+			t.Errorf("calls have gone to %q", got)
 		}
 	})
 }

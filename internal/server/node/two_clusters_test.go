@@ -98,9 +98,12 @@ func TestClientKeepsToOneCluster(t *testing.T) {
 		return strings.Contains(err.Error(), "different clusters: a:1 has shown")
 	})
 
-	put(t, tunnelled, "tunnelled", "3") // Its only endpoint has been replaced.
 	board["b:1"].Store(second)
-	put(t, pair, "pair", "3")
+	poll.True(t, "both clients in the new cluster", func() bool {
+		_, errTunnelled := tunnelled.KV.Put(ctx, []byte("tunnelled"), []byte("3"))
+		_, errPair := pair.KV.Put(ctx, []byte("pair"), []byte("3"))
+		return errTunnelled == nil && errPair == nil
+	})
 	wantValue(t, connect(t, second), "pair", "3")
 }
 
