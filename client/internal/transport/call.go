@@ -6,6 +6,8 @@ import (
 	"math"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
@@ -73,14 +75,40 @@ type Call struct {
 
 // enter waits for a place in the window of reads or of writes, which the call keeps during its
 // retries.
-func (c *Call) enter(ctx context.Context, deadline time.Time, bytes int) (window.Place, *rpcerr.Error) {
+func (c *Call) enter(
+	ctx context.Context, deadline time.Time, request proto.Message, bytes int,
+) (window.Place, *rpcerr.Error) {
+	kind := func() string { return kindOf(request) }
 	switch {
 	case c.Urgent:
 		return window.Place{}, nil
 	case c.Class.Writes():
-		return c.Pool.writes.Enter(ctx, deadline, bytes)
+		return c.Pool.writes.Enter(ctx, deadline, bytes, kind)
 	}
-	return c.Pool.reads.Enter(ctx, deadline, bytes)
+	return c.Pool.reads.Enter(ctx, deadline, bytes, kind)
+}
+
+// kindOf returns a text that is equal for requests that probably wait for the same thing.
+func kindOf(request proto.Message) string {
+	kind := string(proto.MessageName(request))
+	switch r := request.(type) {
+	case *almanacv1.StreamCall:
+		m := r.ProtoReflect()
+		if field := m.WhichOneof(m.Descriptor().Oneofs().ByName("request")); field != nil {
+			return kindOf(m.Get(field).Message().Interface())
+		}
+	case *almanacv1.CommitRequest:
+		for _, item := range r.Items {
+			if publish := item.GetPublish(); publish != nil {
+				return kind + " " + publish.Topic
+			}
+		}
+	case interface{ GetTopic() string }:
+		return kind + " " + r.GetTopic()
+	case interface{ GetKeyspace() string }:
+		return kind + " " + r.GetKeyspace()
+	}
+	return kind
 }
 
 // WithTimeout adds the client's default timeout to ctx if ctx has no deadline.

@@ -28,7 +28,7 @@ func (p *Pool) Publish(
 	p.FollowSoon()
 	c := Call{Pool: p, Class: retry.Deduplicated, ID: request.RequestId}
 	deadline, _ := ctx.Deadline()
-	admitted, e := c.enter(ctx, deadline, size)
+	admitted, e := c.enter(ctx, deadline, request, size)
 	if e != nil {
 		return e
 	}

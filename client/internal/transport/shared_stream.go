@@ -18,7 +18,7 @@ func (c *Call) RoundTrip(ctx context.Context, call *almanacv1.StreamCall) (*alma
 	if !bounded && c.Pool.Options.Timeout > 0 {
 		deadline = time.Now().Add(c.Pool.Options.Timeout)
 	}
-	place, e := c.enter(ctx, deadline, requestBytes(call))
+	place, e := c.enter(ctx, deadline, call, requestBytes(call))
 	if e != nil {
 		return nil, e
 	}

@@ -42,7 +42,7 @@ func (c *Call) Unary(ctx context.Context, method string, request, response proto
 	// purpose.
 	c.Urgent = c.ID == nil && !slices.Contains(dataReads, method)
 	deadline, _ := ctx.Deadline()
-	place, e := c.enter(ctx, deadline, proto.Size(request))
+	place, e := c.enter(ctx, deadline, request, proto.Size(request))
 	if e != nil {
 		return e
 	}

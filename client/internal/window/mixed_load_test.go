@@ -2,6 +2,7 @@ package window
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"testing"
@@ -81,6 +82,41 @@ func TestWindowShrinksIfAnOvertakenCallIsReportedAsQueued(t *testing.T) {
 		})
 		if l.window.limit != minLimit {
 			l.Errorf("the limit is %d", l.window.limit)
+		}
+	})
+}
+
+func TestWindowLetsRareCallsOfAnotherKindPass(t *testing.T) {
+	runLoad(t, func(l *load) {
+		limited, healthy := &cluster{service: 50 * time.Millisecond}, &cluster{service: time.Millisecond}
+		l.closedLoop(400, limited.serve)
+		for range 3 {
+			l.rate(25 * time.Second)
+			began := time.Now()
+			var burst sync.WaitGroup
+			for range 5 {
+				burst.Go(func() { l.callOf("put", 30*time.Second, healthy.serve) })
+			}
+			burst.Wait()
+			if took := time.Since(began); took > 5*time.Millisecond {
+				l.Errorf("five fast calls take %s", took)
+			}
+		}
+	})
+}
+
+func TestWindowLimitsAnOverloadOfManyKinds(t *testing.T) {
+	runLoad(t, func(l *load) {
+		c := &cluster{service: 10 * time.Millisecond}
+		for i := range 1000 {
+			l.running.Go(func() {
+				for l.Context().Err() == nil {
+					l.callOf(fmt.Sprint(i), 30*time.Second, c.serve)
+				}
+			})
+		}
+		if rate := l.rate(time.Minute); rate < 98 || c.backlog() > time.Second {
+			l.Errorf("%.0f calls per second, and %s of work is queued", rate, c.backlog())
 		}
 	})
 }

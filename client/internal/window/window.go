@@ -40,12 +40,15 @@ const (
 	usualTimeout = 30 * time.Second
 )
 
-// Window admits calls in the order of their arrival. It is safe for concurrent use.
+// Window admits calls in the order of their arrival, except as passing.go describes. It is safe for
+// concurrent use.
 type Window struct {
 	mu       sync.Mutex
 	limit    int
 	inFlight int
 	waiting  list.List // of *waiter
+	kinds    map[string]*kindQueue
+	passing  int // the number of calls in flight that have passed the queue
 
 	// base is the delay without a queue: the lowest since a call last saw none.
 	base time.Duration
@@ -76,7 +79,7 @@ type sample struct {
 func (s sample) rate() float64 { return float64(s.ahead) / s.delay.Seconds() }
 
 // New returns an empty window.
-func New() *Window { return &Window{limit: initialLimit} }
+func New() *Window { return &Window{limit: initialLimit, kinds: map[string]*kindQueue{}} }
 
 // Place is a call's share of a window. The zero value belongs to a call that needs none.
 type Place struct {
@@ -86,6 +89,7 @@ type Place struct {
 	entered  time.Time
 	waited   time.Duration // before it entered
 	ahead    int           // the bytes that were in flight when it entered
+	passed   *kindQueue    // nil unless it has passed the queue
 }
 
 // timeout returns the time that a call had when it arrived.
@@ -102,11 +106,15 @@ func (p *Place) late(delay time.Duration) bool { return p.waited+delay > p.timeo
 type waiter struct {
 	place    Place
 	admitted chan struct{}
+	kind     *kindQueue
+
+	inWindow, inKind *list.Element
 }
 
 // Enter waits until a request of the given size may be sent. If it succeeds, the caller must call
-// Place.Leave. Otherwise the error says that the call was not sent.
-func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Place, *rpcerr.Error) {
+// Place.Leave. Otherwise the error says that the call was not sent. Enter calls `kind` only if
+// the window is full.
+func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int, kind func() string) (Place, *rpcerr.Error) {
 	p := Place{window: w, bytes: callBytes + bytes, deadline: deadline}
 	w.mu.Lock()
 	if w.inFlight < w.limit { // Calls wait only while the window is full, so this overtakes none.
@@ -116,7 +124,7 @@ func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Plac
 	}
 	next := &waiter{place: p, admitted: make(chan struct{})}
 	arrived := time.Now()
-	element := w.waiting.PushBack(next)
+	w.enqueue(next, kind())
 	if w.stallTimer == nil {
 		w.excess = 0
 		w.stallTimer = time.AfterFunc(stallInterval, w.checkStall)
@@ -131,7 +139,8 @@ func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Plac
 		next.place.waited = next.place.entered.Sub(arrived)
 		return next.place, nil
 	}
-	w.waiting.Remove(element)
+	w.dequeue(next)
+	w.advance(next.kind)
 	return Place{}, e
 }
 
@@ -170,6 +179,13 @@ func (p *Place) Leave(e *rpcerr.Error) {
 	now := time.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if p.passed != nil {
+		if e == nil {
+			w.noteIfFast(p, now.Sub(p.entered))
+		}
+		w.endPass(p.passed)
+		return
+	}
 	if measuresQueue(e) {
 		w.learn(p, now, e != nil && rpcerr.IsQueued(e))
 	}
@@ -202,9 +218,7 @@ func (w *Window) learn(p *Place, now time.Time, queued bool) {
 		w.base = s.delay
 	}
 	target := w.targetOf(p)
-	if s.delay <= target/2 && p.entered.After(w.fastEntered) {
-		w.fastEntered = p.entered
-	}
+	w.noteIfFast(p, s.delay)
 	if s.delay > target/2 && p.late(s.delay) {
 		fitting := float64(p.ahead+p.bytes) * float64(target) / float64(s.delay)
 		w.setCeiling(2*int(fitting), s)
@@ -226,6 +240,12 @@ func (w *Window) learn(p *Place, now time.Time, queued bool) {
 		w.limit = max(w.limit, before.ahead)
 	}
 	w.grow(change, now)
+}
+
+func (w *Window) noteIfFast(p *Place, delay time.Duration) {
+	if delay <= w.targetOf(p)/2 && p.entered.After(w.fastEntered) {
+		w.fastEntered = p.entered
+	}
 }
 
 // overtaken reports whether a later call that saw no queue has ended before a slow one. The slow
@@ -309,9 +329,11 @@ func (w *Window) admitWaiting() {
 }
 
 func (w *Window) admitNext() {
-	next := w.waiting.Remove(w.waiting.Front()).(*waiter)
+	next := w.waiting.Front().Value.(*waiter)
+	w.dequeue(next)
 	w.admit(&next.place)
 	close(next.admitted)
+	w.advance(next.kind)
 }
 
 func (w *Window) admit(p *Place) {

@@ -60,11 +60,17 @@ func runLoad(t *testing.T, f func(*load)) {
 	})
 }
 
+func sameKind() string { return "" }
+
 func (l *load) call(timeout time.Duration, serve func(context.Context) *rpcerr.Error) *rpcerr.Error {
+	return l.callOf("", timeout, serve)
+}
+
+func (l *load) callOf(kind string, timeout time.Duration, serve func(context.Context) *rpcerr.Error) *rpcerr.Error {
 	ctx, cancel := context.WithTimeout(l.Context(), timeout)
 	defer cancel()
 	deadline, _ := ctx.Deadline()
-	place, e := l.window.Enter(ctx, deadline, requestBytes)
+	place, e := l.window.Enter(ctx, deadline, requestBytes, func() string { return kind })
 	if e != nil {
 		return e
 	}
@@ -123,7 +129,7 @@ func TestWindowDoesNotTakeStragglersForSlowCluster(t *testing.T) {
 		w := New()
 		fill := func() (places []Place) {
 			for {
-				place, e := w.Enter(t.Context(), time.Now().Add(time.Millisecond), requestBytes)
+				place, e := w.Enter(t.Context(), time.Now().Add(time.Millisecond), requestBytes, sameKind)
 				if e != nil {
 					return places
 				}
@@ -250,7 +256,8 @@ func TestWindowShrinksIfTheClusterReportsAQueue(t *testing.T) {
 
 func TestWindowReportsThatCallWasNotSent(t *testing.T) {
 	runLoad(t, func(l *load) {
-		place, _ := l.window.Enter(l.Context(), time.Time{}, 2*maxLimit)
+		place, _ := l.window.Enter(l.Context(), time.Time{}, 2*maxLimit, sameKind)
+		passed, _ := l.window.Enter(l.Context(), time.Time{}, 1, sameKind)
 		began := time.Now()
 		e := l.call(10*time.Second, unavailable)
 		explained := strings.Contains(e.Message, "not sent") && strings.Contains(e.Remedy, "fewer calls")
@@ -262,11 +269,13 @@ func TestWindowReportsThatCallWasNotSent(t *testing.T) {
 		}
 		ctx, cancel := context.WithCancel(l.Context())
 		cancel()
-		if _, e := l.window.Enter(ctx, time.Time{}, 1); !rpcerr.IsNotSent(e) || e.Reason != rpcerr.ReasonCancelled {
+		_, e = l.window.Enter(ctx, time.Time{}, 1, sameKind)
+		if !rpcerr.IsNotSent(e) || e.Reason != rpcerr.ReasonCancelled {
 			l.Errorf("got %v", e)
 		}
 		place.Leave(nil)
-		if l.window.inFlight != 0 || l.window.waiting.Len() != 0 {
+		passed.Leave(nil)
+		if l.window.inFlight != 0 || l.window.waiting.Len() != 0 || len(l.window.kinds) != 0 {
 			l.Errorf("%d bytes are in flight, and %d calls wait", l.window.inFlight, l.window.waiting.Len())
 		}
 	})
