@@ -83,6 +83,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -165,6 +166,8 @@ type Client struct {
 	onWarning func(message string) // may be nil
 	log       *slog.Logger         // may be nil
 	warned    sync.Map             // the causes of the warnings so far
+
+	starvationWarned atomic.Pointer[time.Time]
 }
 
 // Open returns a client. It does not connect yet, so nodes may start later.

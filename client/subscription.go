@@ -78,6 +78,7 @@ func newSubscription(c *Client, o SubscribeOptions) *Subscription {
 	s.inbox = newInbox(o.Prefetch)
 	ackDeadline := func() time.Duration { return s.inbox.timeout }
 	s.session = session.New(c.pool, o.proto(), &s.mu, streamHandler{s})
+	s.session.Starving = func(e *Error) { c.warnOfStarvation(o.Topic, e) }
 	s.updates = updates.NewSender(updates.Env{
 		Mu: &s.mu, Life: s.life, Pool: c.pool, Topic: o.Topic, Group: o.Group,
 		Stream: s.session.Route, AckDeadline: ackDeadline, AfterCall: s.prefetch.signal,

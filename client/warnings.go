@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -27,6 +28,19 @@ func (c *Client) warnOnce(message string) { c.warnOncePer(message, message) }
 func (c *Client) warnOncePer(cause, message string) {
 	if _, repeated := c.warned.LoadOrStore(cause, true); !repeated {
 		c.warn(message)
+	}
+}
+
+// starvationWarningInterval applies to a whole client, which may have thousands of subscriptions.
+const starvationWarningInterval = 10 * time.Second
+
+// warnOfStarvation reports a subscription whose streams the nodes keep refusing.
+func (c *Client) warnOfStarvation(topic string, e *Error) {
+	last := c.starvationWarned.Load()
+	due := last == nil || time.Since(*last) >= starvationWarningInterval
+	if due && c.starvationWarned.CompareAndSwap(last, new(time.Now())) {
+		c.warn(fmt.Sprintf("this client gets no events of %q, and perhaps of other topics, "+
+			"because the nodes refuse its streams: %v; %s", topic, e, e.Remedy))
 	}
 }
 

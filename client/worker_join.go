@@ -5,10 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // refusedQueueInterval is how often a worker tries again to create a queue that was refused.
@@ -103,10 +103,9 @@ func (g *workerGroup) subscribeLater(ctx context.Context, c *Client) *Subscripti
 	return s
 }
 
-// exceedsStreamLimit recognizes the limit by its text, because its reason is that of any overload.
 func exceedsStreamLimit(err error) bool {
 	e, ok := errors.AsType[*Error](err)
-	return ok && e.Reason == ReasonBusy && strings.Contains(e.Message, "memory budget for streams")
+	return ok && rpcerr.IsStreamLimit(e)
 }
 
 func isDown(e *Error) bool { return retry.Transient(e) || e.Reason == ReasonUnknownOutcome }

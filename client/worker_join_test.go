@@ -8,6 +8,11 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 )
 
 // joinTenants runs a worker for topics that `setUp` may refuse, and sends it the topic of each job.
@@ -82,5 +87,41 @@ func TestWorkerPassesManyEmptyQueuesQuickly(t *testing.T) {
 		if took := time.Since(began); took > time.Second {
 			t.Errorf("the last queue's job has waited %s", took)
 		}
+	})
+}
+
+func TestWorkerKeepsWarningWhileTheNodesHaveNoRoomForItsStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := start(t)
+		var full atomic.Bool
+		refuse := grpc.WithChainStreamInterceptor(func(
+			ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+			o ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			if full.Load() && method == almanacv1.Events_Subscribe_FullMethodName {
+				return nil, &Error{Reason: ReasonBusy, Message: "the limit is 1", RetryAfter: time.Second}
+			}
+			return open(ctx, d, conn, method, o...)
+		})
+		dial := []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption(), refuse}
+		c := must[*Client](t)(Open(t.Context(), Options{Endpoints: []string{"a:1"}, DialOptions: dial}))
+		t.Cleanup(func() { _ = c.Close() })
+		var warnings atomic.Int32
+		c.onWarning = func(message string) {
+			if strings.Contains(message, `"tenant-0"`) && strings.Contains(message, "the limit is 1") {
+				warnings.Add(1)
+			}
+		}
+		ran, _ := joinTenants(t, c, 1, func(int) error { return nil })
+		<-time.After(time.Second)
+		full.Store(true)
+		s.BreakStreams()
+		<-time.After(30 * time.Second)
+		if n := warnings.Load(); n != 3 {
+			t.Errorf("got %d warnings", n)
+		}
+		full.Store(false)
+		publishTo(t, c, "tenant-0")
+		<-ran
 	})
 }

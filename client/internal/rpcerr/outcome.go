@@ -86,3 +86,6 @@ func SilentNode() *Error {
 		outcome: unknown,
 	}
 }
+
+// IsStreamLimit reports whether a node has refused to open a stream because it has too many.
+func IsStreamLimit(e *Error) bool { return e.Reason == ReasonBusy && e.RetryAfter > 0 }

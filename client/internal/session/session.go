@@ -20,6 +20,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
+// starvationDelay leaves a member the time to find a node that has room for its stream.
+const starvationDelay = 3 * time.Second
+
 // Handler has the member's events. The Session calls it with the mutex held.
 type Handler interface {
 	// Connecting precedes each stream, and returns the events that the member claims on it.
@@ -45,6 +48,10 @@ type Handler interface {
 // Session is the sequence of one member's streams. The callers of all methods but Run, Joined and
 // Wake must hold its mutex.
 type Session struct {
+	// Starving is called without the mutex, after each refusal of a member that has had no stream
+	// for starvationDelay. It may be nil.
+	Starving func(*rpcerr.Error)
+
 	pool    *transport.Pool
 	open    *almanacv1.SubscribeOpen // the fields that all streams share
 	handler Handler
@@ -82,6 +89,7 @@ func (s *Session) Run(ctx context.Context) {
 	s.lane = s.pool.JoinLane()
 	defer s.pool.LeaveLane(s.lane)
 	a := transport.Call{Pool: s.pool}
+	lostAt := time.Now()
 	for n := 0; ; n++ {
 		node, e := a.Connect(ctx)
 		began := time.Now()
@@ -103,12 +111,18 @@ func (s *Session) Run(ctx context.Context) {
 		if ctx.Err() != nil {
 			e = rpcerr.Interrupted(ctx.Err(), cmp.Or(s.streamErr, e))
 		}
+		if s.streamErr == nil {
+			lostAt = time.Now()
+		}
 		s.streamErr = e
 		s.mu.Unlock()
 		if time.Since(began) > transport.StableStreamAge {
 			n = 0
 		}
 		full := e.Reason == rpcerr.ReasonBusy
+		if full && time.Since(lostAt) >= starvationDelay && s.Starving != nil {
+			s.Starving(e)
+		}
 		if s.joinedBefore() {
 			e = a.HandleStreamFailure(ctx, node, e, n)
 		} else {

@@ -2,6 +2,7 @@ package admission
 
 import (
 	"context"
+	"fmt"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -115,14 +116,11 @@ func (in *MemoryLimiter) enterStream(ctx context.Context, kind StreamKind) (leav
 				"(derived from --memory)", perConn).
 			WithRemedy("close streams, use more connections, or give the node more memory")
 	case kind == SubscriptionStream && open.byKind[kind] >= capacity-capacity/8:
-		return nil, fault.New(fault.Busy,
-			"this node's memory budget for streams is exhausted by its limit of %d subscriptions", open.byKind[kind]).
-			WithRemedy("use fewer subscriptions, or give the node more memory with --memory")
+		return nil, errNoRoom(fmt.Sprintf(" by its limit of %d subscriptions", open.byKind[kind]), "subscriptions")
 	case kind == RenewalStream && n == 0:
 		in.Streams.Hold(streamBytes)
 	case kind == WatchStream && open.byKind[kind] >= capacity-capacity/4, !in.Streams.Take(streamBytes):
-		return nil, fault.New(fault.Busy, "this node's memory budget for streams is exhausted").
-			WithRemedy("use fewer streams, or give the node more memory with --memory")
+		return nil, errNoRoom("", "streams")
 	}
 	if open.byConn == nil {
 		open.byConn = make(map[connStreams]int)
@@ -138,4 +136,13 @@ func (in *MemoryLimiter) enterStream(ctx context.Context, kind StreamKind) (leav
 			delete(open.byConn, key)
 		}
 	}, nil
+}
+
+// errNoRoom has a delay, by which clients tell it from a brief overload: room comes only when
+// another stream ends.
+func errNoRoom(detail, streams string) error {
+	f := fault.New(fault.Busy, "this node's memory budget for streams is exhausted%s", detail).
+		WithRemedy("use fewer %s, or give the node more memory with --memory", streams)
+	f.RetryAfterMS = 1000
+	return f
 }
