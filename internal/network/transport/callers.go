@@ -14,7 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// MaxRedialDelay is the longest pause between two attempts to reach a peer that does not respond.
+// MaxRedialDelay is the longest pause between two attempts to reach a peer that does not respond,
+// or that belongs to another cluster.
 const MaxRedialDelay = backoffMax
 
 // Callers takes the place of Links on a node that belongs to no cluster. The function gets the peer

@@ -7,6 +7,8 @@ import (
 	"net"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -49,6 +51,7 @@ func (l *link) wake() {
 // no longer known.
 func (l *link) run() {
 	defer l.drop()
+	otherCluster := rate.Sometimes{Interval: backoffRejected}
 	for failures := 0; ; {
 		addr, ok := l.t.opts.Resolve(l.key.node)
 		if !ok {
@@ -71,6 +74,9 @@ func (l *link) run() {
 		if failures == 0 || permanent(err) {
 			level = slog.LevelWarn
 		}
+		if fault.KindOf(err) == fault.WrongCluster {
+			otherCluster.Do(func() { level = slog.LevelWarn })
+		}
 		l.log.Log(l.t.ctx, level, "no connection to peer", "address", addr, "error", err)
 		kicked, ok := l.wait(l.backoff(failures, err))
 		if !ok {
@@ -91,11 +97,9 @@ func (l *link) drop() {
 }
 
 // permanent reports whether err will persist until an administrator intervenes or the peer's
-// address changes.
-func permanent(err error) bool {
-	k := fault.KindOf(err)
-	return k == fault.WrongCluster || k == fault.Invalid
-}
+// address changes. A node of another cluster does not count. It may be a member that has founded
+// that cluster by mistake, and once it is emptied, it waits only briefly for a call.
+func permanent(err error) bool { return fault.KindOf(err) == fault.Invalid }
 
 // backoff returns how long to wait after the given number of consecutive failures. It uses
 // exponential backoff with jitter: the time doubles with each failure, and half of it is random.

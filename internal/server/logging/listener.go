@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 )
 
@@ -19,6 +20,7 @@ func Listener(log *slog.Logger) observe.Listener {
 	// repeat until the cause is fixed.
 	flushes, full := rateLimited(0, 10*time.Second), rateLimited(0, 10*time.Second)
 	peers := rateLimited(10, time.Second)
+	otherClusters := rateLimited(1, 30*time.Second) // Their nodes redial every few seconds.
 	return observe.Listener{
 		LeadershipWon: func(l observe.Leadership) { log.Info("leads range", "range", l.Range, "term", l.Term) },
 		LeadershipLost: func(l observe.Leadership) {
@@ -70,7 +72,11 @@ func Listener(log *slog.Logger) observe.Listener {
 			})
 		},
 		PeerRejected: func(c observe.PeerConnection) {
-			peers("refused", func() {
+			limited := peers
+			if fault.KindOf(c.Err) == fault.WrongCluster {
+				limited = otherClusters
+			}
+			limited("refused", func() {
 				log.Warn("rejected a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class,
 					"error", c.Err)
 			})
