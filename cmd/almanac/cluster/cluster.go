@@ -53,8 +53,10 @@ The command fails if the nodes in --endpoints belong to different clusters.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
+				mixed := make(chan error, 1)
+				go func() { mixed <- checkEndpoints(cmd.Context(), a) }()
 				s, err := c.Cluster.Status(cmd.Context())
-				if err != nil {
+				if err := cmp.Or(<-mixed, err); err != nil {
 					return err
 				}
 				if note := clockNote(s, time.Now()); note != "" {
