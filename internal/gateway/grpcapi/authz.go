@@ -188,6 +188,16 @@ var (
 	})
 )
 
+// rangesGrants requires read for a lookup by key, because a bisection of such lookups reveals the
+// boundaries of ranges, which are user keys.
+func rangesGrants(r *almanacv1.RangesRequest) ([]rbac.Grant, error) {
+	grants := []rbac.Grant{rbac.OnCluster(rbac.View)}
+	if r.Key != nil {
+		grants = append(grants, onKey(rbac.Read, r.Keyspace, r.Key))
+	}
+	return grants, nil
+}
+
 // routesRule is the authorization rule for the Routes method. Every authenticated caller is allowed
 // to call Routes. The response has the addresses of all nodes, but only the ranges that the caller
 // is allowed to see. Asking for a specific keyspace requires permission to see it, because the

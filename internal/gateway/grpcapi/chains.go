@@ -35,7 +35,7 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 	}
 	if r.RangeId == 0 {
 		req.Chains, req.Of = true, of
-		page, err := s.authorizer.DecryptPage(r.Page)
+		page, err := s.pageStart(ctx, r.Page)
 		if err != nil {
 			return nil, s.status(err)
 		}

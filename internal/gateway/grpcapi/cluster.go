@@ -149,7 +149,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 		owned = keys.User(keyspace, r.Key)
 		records.Start, limit = catalogue.RangesAfter(owned).Start, 1
 	}
-	page, err := s.authorizer.DecryptPage(r.Page)
+	page, err := s.pageStart(ctx, r.Page)
 	if err != nil {
 		return nil, s.status(err)
 	}

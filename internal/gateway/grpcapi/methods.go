@@ -145,7 +145,7 @@ var Methods = auth.Methods{
 	almanacv1.Cluster_Status_FullMethodName:    auth.Unmetered(needsView),
 	almanacv1.Cluster_Overview_FullMethodName:  auth.Unmetered(needsView),
 	almanacv1.Cluster_Nodes_FullMethodName:     auth.Unmetered(needsView),
-	almanacv1.Cluster_Ranges_FullMethodName:    auth.Unmetered(needsView),
+	almanacv1.Cluster_Ranges_FullMethodName:    auth.Unmetered(auth.Needs(rangesGrants)),
 	almanacv1.Cluster_Operators_FullMethodName: auth.Unmetered(needsView),
 	almanacv1.Cluster_Chains_FullMethodName:    auth.Unmetered(needsView),
 	almanacv1.Cluster_Settings_FullMethodName:  auth.Unmetered(needsView),

@@ -13,12 +13,18 @@ const encryptedPagesLevel = 10
 // keys, so the token must not reveal it.
 func (s *clusterServer) pageToken(ctx context.Context, key []byte) []byte {
 	token := s.authorizer.EncryptPage(key)
-	if bytes.Equal(token, key) {
-		return key
-	}
-	level, err := s.upgrades.Level(ctx, encryptedPagesLevel)
-	if err == nil && level < encryptedPagesLevel {
+	if bytes.Equal(token, key) || s.issuesPlainPages(ctx) {
 		return key
 	}
 	return token
+}
+
+// pageStart is the inverse of pageToken.
+func (s *clusterServer) pageStart(ctx context.Context, token []byte) ([]byte, error) {
+	return s.authorizer.DecryptPage(token, func() bool { return s.issuesPlainPages(ctx) })
+}
+
+func (s *clusterServer) issuesPlainPages(ctx context.Context) bool {
+	level, err := s.upgrades.Level(ctx, encryptedPagesLevel)
+	return err == nil && level < encryptedPagesLevel
 }

@@ -40,12 +40,15 @@ func (p pagedChains) CallPlacement(ctx context.Context, r *wire.PlacementRequest
 	return &wire.PlacementReply{Next: next}, nil
 }
 
-// viewer returns a client with only the permission view, on a new node with the given secrets.
+// viewer returns a client that may only view, and read the key "own". Its new node has the given
+// secrets.
 func viewer(t *testing.T, level uint32, secrets ...rbac.Secret) almanacv1.ClusterClient {
 	g := auth.New(auth.Options{
 		Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 1 }, Validity: time.Minute,
 	})
-	user := &rbac.User{Name: rbac.Anonymous, Grants: []rbac.Grant{rbac.OnCluster(rbac.View)}}
+	user := &rbac.User{Name: rbac.Anonymous, Grants: []rbac.Grant{
+		rbac.OnCluster(rbac.View), onKey(rbac.Read, "default", []byte("own")),
+	}}
 	g.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 1, Secrets: secrets}, []*rbac.User{user}, nil, nil), 1)
 	r := threeNodes()
 	r.ranges = nil
@@ -69,7 +72,7 @@ func TestPageTokensRevealNoKeyAndWorkOnOtherNodes(t *testing.T) {
 		from, to almanacv1.ClusterClient
 		plain    bool
 	}{
-		"during an upgrade":                   {upgrading, finalized, true},
+		"during an upgrade":                   {upgrading, upgrading, true},
 		"to a node that has a new secret":     {finalized, withNewSecret, false},
 		"to a node that lacks the new secret": {withNewSecret, finalized, false},
 	} {
@@ -93,5 +96,21 @@ func TestPageTokensRevealNoKeyAndWorkOnOtherNodes(t *testing.T) {
 	for _, token := range [][]byte{first.GetNext(), first.GetNext()[:1]} {
 		_, err := viewer(t, encryptedPagesLevel, rotated).Ranges(ctx, &almanacv1.RangesRequest{Page: token})
 		wantReason(t, err, fault.Invalid)
+	}
+}
+
+func TestViewerCannotProbeBoundaries(t *testing.T) {
+	ctx, c := testContext(t), viewer(t, encryptedPagesLevel, rbac.Secret{Key: [32]byte{1}})
+	plain := keys.User(base.DefaultKeyspace, []byte("users/b"))
+	for _, largest := range []uint32{0, 1} {
+		_, err := c.Ranges(ctx, &almanacv1.RangesRequest{Page: plain, Largest: largest})
+		wantReason(t, err, fault.Invalid)
+		_, err = c.Ranges(ctx, &almanacv1.RangesRequest{Key: []byte("users/b"), Largest: largest})
+		wantReason(t, err, fault.Unauthenticated) // The viewer is anonymous.
+	}
+	_, err := c.Chains(ctx, &almanacv1.ChainsRequest{Page: plain})
+	wantReason(t, err, fault.Invalid)
+	if _, err := c.Ranges(ctx, &almanacv1.RangesRequest{Key: []byte("own")}); err != nil {
+		t.Errorf("the lookup of a readable key fails: %v", err)
 	}
 }

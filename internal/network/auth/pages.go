@@ -28,14 +28,14 @@ func (g *Authorizer) EncryptPage(key []byte) []byte {
 	return pageCipher(currentSecret(rules, g.opts.OracleMS())).Seal([]byte(encryptedPage), nil, key, nil)
 }
 
-// DecryptPage is the inverse of EncryptPage. It also accepts a token that is not encrypted, which
-// the cluster may have issued before it had a secret or was upgraded.
-func (g *Authorizer) DecryptPage(token []byte) ([]byte, error) {
+// DecryptPage is the inverse of EncryptPage. It accepts a plain token only if the cluster has no
+// secret, or if issuesPlain returns true. By bisection, such tokens would reveal every boundary.
+func (g *Authorizer) DecryptPage(token []byte, issuesPlain func() bool) ([]byte, error) {
+	secrets := g.state.Load().records.Rules.Secrets
 	encrypted, ok := bytes.CutPrefix(token, []byte(encryptedPage))
-	if !ok {
+	if !ok && (len(token) == 0 || len(secrets) == 0 || issuesPlain()) {
 		return token, nil
 	}
-	secrets := g.state.Load().records.Rules.Secrets
 	for i := range secrets {
 		if key, err := pageCipher(&secrets[i]).Open(nil, nil, encrypted, nil); err == nil {
 			return key, nil
