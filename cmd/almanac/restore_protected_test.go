@@ -25,5 +25,11 @@ func TestRestoreOfProtectedClusterRequiresAccessControl(t *testing.T) {
 			t.Errorf("with %s, the restore exits with %d: %s", flag, r.code, r.err)
 		}
 	}
-	s.ok("restore", protected, "--users", protect(s))
+	if r := s.run("restore", protected); r.code == 0 || !strings.Contains(r.err, "--keyspace") {
+		t.Errorf("without --users, the restore exits with %d: %s", r.code, r.err)
+	}
+	s.ok("restore", protected, "--keyspace", "default", "--dry-run")
+	token := protect(s)
+	s.ok("restore", protected, "--dry-run", token)
+	s.ok("restore", protected, "--users", token)
 }

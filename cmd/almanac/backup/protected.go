@@ -21,12 +21,14 @@ func wasProtected(m *archive.Manifest) bool {
 	})
 }
 
-// checkProtection refuses to replace a cluster that had access control with one that serves
-// every client. The restore cannot enable access control itself: backups contain no tokens, so that
-// could lock the administrator out.
+// checkProtection refuses to let a cluster that serves every client replace one that had access
+// control, or take all its data. The restore cannot enable access control itself: backups contain
+// no tokens, so that could lock the administrator out.
 func (w *restoreRun) checkProtection(ctx context.Context) error {
 	replacesCluster := w.users || w.awaited
-	if !replacesCluster || !wasProtected(w.backup) {
+	// Users alone are too weak a sign to refuse a mere copy of the data.
+	copiesAll := w.whole && w.backup.AccessControl != nil
+	if !replacesCluster && !copiesAll || !wasProtected(w.backup) {
 		return nil
 	}
 	access, err := w.client.Access.WhoAmI(ctx)
@@ -37,8 +39,11 @@ func (w *restoreRun) checkProtection(ctx context.Context) error {
 	if w.backup.AccessControl == nil {
 		evidence = "has users"
 	}
+	remedy := "run `almanac token add roots root >root.token` and `almanac access on --token-file root.token`, " +
+		"and then restore with --token-file root.token"
+	if !replacesCluster {
+		remedy += "; or name the data that every client may see with --keyspace or --topic"
+	}
 	return fault.New(fault.Invalid, "backup %s %s, but this cluster would serve its data to every client",
-		w.backup.Name, evidence).
-		WithRemedy("run `almanac token add roots root >root.token` and `almanac access on --token-file root.token`, " +
-			"and then restore with --token-file root.token")
+		w.backup.Name, evidence).WithRemedy("%s", remedy)
 }

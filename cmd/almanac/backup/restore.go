@@ -142,6 +142,7 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 		w := &restoreRun{
 			app: a, client: c, from: from, backup: m, targets: targets,
 			users: r.users, resume: r.resume, noThrottle: r.noThrottle, confirmed: r.yes, meter: cli.NewMeter(a),
+			whole: len(r.keyspaces)+len(r.topics) == 0,
 		}
 		if err := w.inspectCluster(ctx); err != nil {
 			return err
@@ -152,7 +153,7 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 		if err := w.check(ctx, r.dry); err != nil {
 			return from.ExplainPruned(ctx, r.backup.chosen, err)
 		}
-		if len(r.keyspaces)+len(r.topics) == 0 {
+		if w.whole {
 			w.warnOmitted()
 		}
 		if err := w.confirmIncomplete(r.yes || r.dry); err != nil {

@@ -26,6 +26,7 @@ type restoreRun struct {
 	from       *archive.Archive
 	backup     *archive.Manifest
 	targets    []target
+	whole      bool // the user has named no keyspace or topic
 	users      bool
 	resume     bool
 	noThrottle bool
