@@ -94,3 +94,10 @@ func (v *View) SoleCopies() []base.NodeID {
 	}
 	return slices.Sorted(maps.Keys(nodes))
 }
+
+// NeedsBothNodes reports whether a cluster has shrunk to two nodes. Its ranges keep their voters,
+// so the system range has no quorum without either node.
+func (v *View) NeedsBothNodes() bool {
+	system := v.Catalogue.Range(base.SystemRange)
+	return system != nil && system.Voters() > 1 && v.stayingCount() == 2
+}
