@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io/fs"
 	"net/netip"
+	"net/url"
 	"regexp"
 	"slices"
 	"strings"
@@ -92,7 +93,8 @@ func standardAddress(address string) string {
 	}
 	var translated, kept []string
 	for parameter := range strings.SplitSeq(query, "&") {
-		if mode, ok := sslModes[parameter]; ok {
+		name, value, _ := strings.Cut(parameter, "=")
+		if mode, ok := sslModes[decoded(name)+"="+decoded(value)]; ok {
 			translated = append(translated, "sslmode="+mode)
 		} else {
 			kept = append(kept, parameter)
@@ -100,6 +102,12 @@ func standardAddress(address string) string {
 	}
 	// The last value counts, so a translation never overrides an explicit sslmode.
 	return location + "?" + strings.Join(slices.Concat(translated, kept), "&")
+}
+
+// decoded returns a parameter's name or value as the driver reads it, or "" if it is malformed.
+func decoded(text string) string {
+	text, _ = url.PathUnescape(strings.TrimSpace(text))
+	return text
 }
 
 // addressStart matches the start of a URL or a connection string. The driver would send anything

@@ -107,6 +107,8 @@ func TestOpenNamesTheOffendingPart(t *testing.T) {
 func TestSSLTrueVerifiesTheServer(t *testing.T) {
 	for parameters, verifies := range map[string]bool{
 		"ssl=true":                 true,
+		"ssl=true ":                true,
+		"ssl = %74rue\n":           true,
 		"ssl=1":                    true,
 		"ssl=true&sslmode=require": false,
 	} {
