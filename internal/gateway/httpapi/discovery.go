@@ -33,17 +33,25 @@ type Discoverable struct {
 
 // ServeHTTP rejects a request for another cluster, and serves any other.
 func (d *Discoverable) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if wanted := r.Header.Get(clusterHeader); wanted != "" && wanted != d.ClusterID {
+	if wanted := r.Header.Get(clusterHeader); wanted != "" && wanted != d.ClusterID && !d.rejectsOrigin(r) {
 		rejectMisdirected(w, d.ClusterID, wanted)
 		return
 	}
-	if r.Header.Get(discoverHeader) != "" {
+	if r.Header.Get(discoverHeader) != "" && !d.rejectsOrigin(r) {
 		w.Header().Set(clusterHeader, d.ClusterID)
 		if d.opts.Admitted != nil && d.opts.Admitted(auth.WithHeader(r.Context(), r.Header)) {
 			w.Header().Set(nodesHeader, d.addresses())
 		}
 	}
 	d.Server.ServeHTTP(w, r)
+}
+
+// rejectsOrigin reports whether the server will reject a request as that of a foreign web page,
+// which must learn nothing about the cluster.
+func (d *Discoverable) rejectsOrigin(r *http.Request) bool {
+	r = r.WithContext(auth.WithHeader(r.Context(), r.Header))
+	x := &exchange{Server: d.Server, r: r, public: r.URL.Path == loginPath}
+	return x.checkOriginAndHost() != nil
 }
 
 // addresses lists the newest nodes first, because those will probably outlast the others.

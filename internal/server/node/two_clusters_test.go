@@ -113,10 +113,11 @@ func TestHTTPAPIShowsItsClusterAndRejectsAnother(t *testing.T) {
 	o.HTTPAPI = true
 	n := start(t, o)
 	id := n.self.Identity().Bootstrap.Cluster.String()
+	host := n.HTTPAddress()
 	send := func(method, cluster string) *http.Response {
 		r, _ := http.NewRequestWithContext(t.Context(), method, "http://"+n.HTTPAddress()+"/v1/kv/k", nil)
 		r.Header = http.Header{"Almanac-Cluster": {cluster}, "Almanac-Discover": {"true"}}
-		r.Close = true
+		r.Host, r.Close = host, true
 		response, err := http.DefaultClient.Do(r)
 		if err != nil {
 			t.Fatal(err)
@@ -129,5 +130,12 @@ func TestHTTPAPIShowsItsClusterAndRejectsAnother(t *testing.T) {
 	}
 	if r := send("GET", id); r.StatusCode != http.StatusNotFound || r.Header.Get("Almanac-Nodes") != n.HTTPAddress() {
 		t.Errorf("a request for this cluster: %s, %v", r.Status, r.Header)
+	}
+	host = "page.test"
+	for _, cluster := range []string{"", "other"} {
+		r := send("GET", cluster)
+		if r.StatusCode != http.StatusForbidden || r.Header.Get("Almanac-Cluster")+r.Header.Get("Almanac-Nodes") != "" {
+			t.Errorf("a request for a foreign host: %s, %v", r.Status, r.Header)
+		}
 	}
 }
