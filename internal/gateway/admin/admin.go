@@ -224,8 +224,8 @@ func (s *Server) routes() http.Handler {
 	mux.HandleFunc("GET /healthz", s.healthz)
 	mux.HandleFunc("GET /readyz", s.readyz)
 	mux.HandleFunc("GET /health", s.cronosHealth)
-	mux.HandleFunc("GET /health/deep", s.cronosDeepHealth)
-	mux.HandleFunc("GET /health/ready", s.cronosDeepHealth)
+	mux.HandleFunc("GET /health/deep", s.cronosReadiness("healthy", "unhealthy"))
+	mux.HandleFunc("GET /health/ready", s.cronosReadiness("ready", "not_ready"))
 	for path, profile := range map[string]http.HandlerFunc{
 		"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace,
 	} {

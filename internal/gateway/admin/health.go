@@ -90,18 +90,20 @@ func (s *Server) cronosHealth(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprint(w, "OK")
 }
 
-// cronosDeepHealth is readyz in CronosDB's format.
-func (s *Server) cronosDeepHealth(w http.ResponseWriter, r *http.Request) {
-	w.Header().Set("Content-Type", "application/json")
-	status, reasons := "healthy", s.notReadyReasons(r.Context())
-	if len(reasons) > 0 {
-		status = "unhealthy"
-		w.WriteHeader(http.StatusServiceUnavailable)
+// cronosReadiness returns readyz in CronosDB's format, whose paths differ in their two statuses.
+func (s *Server) cronosReadiness(ready, notReady string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		status, reasons := ready, s.notReadyReasons(r.Context())
+		if len(reasons) > 0 {
+			status = notReady
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		// This fails only if the client has disconnected.
+		_ = json.NewEncoder(w).Encode(map[string]any{
+			"status": status, "healthy": len(reasons) == 0, "reason": strings.Join(reasons, "; "),
+		})
 	}
-	// This fails only if the client has disconnected.
-	_ = json.NewEncoder(w).Encode(map[string]any{
-		"status": status, "healthy": len(reasons) == 0, "reason": strings.Join(reasons, "; "),
-	})
 }
 
 // notReadyReasons returns one message for each reason why the node is not ready, or none if it is
