@@ -80,6 +80,10 @@ the settings and their meanings.`,
 				if err != nil {
 					return err
 				}
+				if s.GetName() == "cronos-partitions" {
+					a.Note("restart all consumers that use CronosDB's API now; they list the partitions only once, " +
+						"and would get only some of the events after their next reconnect")
+				}
 				return a.Details(settingRecord(s))
 			})
 		},
