@@ -1287,9 +1287,10 @@ type PartitionInfo struct {
 	LeaderId string `protobuf:"bytes,3,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"`
 	// Up to three live nodes, starting with leader_id.
 	ReplicaIds []string `protobuf:"bytes,4,rep,name=replica_ids,json=replicaIds,proto3" json:"replica_ids,omitempty"`
-	// The same as last_offset.
-	HighWatermark int64 `protobuf:"varint,5,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The highest offset in any topic, or -1 if there is none. Only GetPartition sets it.
+	HighWatermark int64 `protobuf:"varint,5,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
+	// One below the start offset that skips all earlier events. That is high_watermark, or a time in
+	// milliseconds if the topics end at different offsets.
 	LastOffset int64 `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
 	// 1. Only GetPartition sets it.
 	SegmentCount int32 `protobuf:"varint,7,opt,name=segment_count,json=segmentCount,proto3" json:"segment_count,omitempty"`
@@ -1432,7 +1433,8 @@ func (x *ListPartitionsRequest) GetTopic() string {
 type ListPartitionsResponse struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Partitions []*PartitionInfo       `protobuf:"bytes,1,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The client address of each node that is not known to be down, by its name in leader_id.
+	// The client address of each node that is not known to be down, by its name in leader_id. It is
+	// empty if there is only one, and leader_id is then no address either.
 	NodeAddresses map[string]string `protobuf:"bytes,2,rep,name=node_addresses,json=nodeAddresses,proto3" json:"node_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Always 1.
 	DiscoveryVersion uint32 `protobuf:"varint,3,opt,name=discovery_version,json=discoveryVersion,proto3" json:"discovery_version,omitempty"`

@@ -3,6 +3,7 @@ package cronos
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -97,6 +98,14 @@ func (s *Server) readNodes(ctx context.Context) (l layout, err error) {
 			l.freeBytes = free
 		}
 		l.live = append(l.live, namedNode{r.Node.Node, name})
+	}
+	// A client has already reached the only node, perhaps through a mapped port, and would wait in
+	// vain for the advertised address. It also dials any name that has a colon.
+	if len(l.addresses) == 1 && len(l.live) == 1 {
+		if only := &l.live[0]; only.name == l.addresses[only.name] {
+			only.name = fmt.Sprintf("node%d", uint64(only.id))
+		}
+		l.addresses = nil
 	}
 	return l, nil
 }

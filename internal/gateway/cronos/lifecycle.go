@@ -49,7 +49,28 @@ func (s *eventServer) CancelEvent(
 	if r.ScheduleTs != 0 {
 		return nil, s.Status(ctx, fault.New(fault.Invalid, "schedule_ts must be 0 in a cancel"))
 	}
-	return s.changeEvent(ctx, r)
+	state, err := s.changeEvent(ctx, r)
+	if _, at := locate(r.ExpectedRevisionOffset, r.ExpectedRevisionTerm); status.Code(err) == codes.NotFound &&
+		s.isGoneEarly(ctx, r.Reference, at) {
+		return stateResponse(r.Reference, at, true), nil
+	}
+	return state, err
+}
+
+// isGoneEarly reports whether an event has vanished from a position that is not due yet, which
+// takes a cancel. An event that was published with allow_duplicate leaves no other trace.
+func (s *eventServer) isGoneEarly(ctx context.Context, ref *cronosdb.EventReference, at base.Position) bool {
+	p, original := locate(ref.Offset, ref.Term)
+	next, err := s.events.NextSeqs(ctx, ref.Topic, &p)
+	if err != nil || at.DueMS <= s.opts.Now().UnixMilli() || at.Seq < original.Seq || at.Seq >= next[p] {
+		return false
+	}
+	for _, position := range []base.Position{original, at} {
+		if state, err := s.events.StateOf(ctx, ref.Topic, p, position, ref.MessageId); err != nil || state != nil {
+			return false
+		}
+	}
+	return true
 }
 
 // RescheduleEvent implements cronosdb.EventServiceServer.
@@ -148,7 +169,7 @@ func expects(r *cronosdb.EventMutationRequest, current *cronosdb.EventStateRespo
 // have left.
 func isApplied(r *cronosdb.EventMutationRequest, current *cronosdb.EventStateResponse) bool {
 	if r.ScheduleTs == 0 {
-		return current.Canceled
+		return current.Canceled && expects(r, current) // A cancel keeps the revision.
 	}
 	return !current.Canceled && current.ScheduleTs == r.ScheduleTs && current.RevisionOffset > r.ExpectedRevisionOffset
 }
@@ -159,10 +180,10 @@ func (s *eventServer) checkChange(
 ) error {
 	nowMS := s.opts.Now().UnixMilli()
 	switch {
-	case current.Canceled:
-		return status.Error(codes.FailedPrecondition, "the event is cancelled")
 	case !expects(r, current):
 		return status.Error(codes.Aborted, "the event has another revision; read it with GetEventState")
+	case current.Canceled:
+		return status.Error(codes.FailedPrecondition, "the event is cancelled")
 	case !pending:
 		return errAlreadyDue
 	case r.ScheduleTs != 0 && r.ScheduleTs <= nowMS:

@@ -31,7 +31,12 @@ func (s *member) nextMessage(group base.GroupID, ready []wire.Delivery) *cronosd
 	if s.server.opts.Level() >= command.CronosLevel { // Any node may receive the ack.
 		id.member = s.number
 	}
-	if s.packs && id.member != 0 {
+	if first.Failures == 0 && first.Unanswered == 0 { // Another stream may have skipped the event.
+		message.Attempt = 1
+	}
+	if s.singles > 0 {
+		s.singles--
+	} else if s.packs && id.member != 0 {
 		id.others = s.pack(message, ready)
 	}
 	message.DeliveryId = id.String()

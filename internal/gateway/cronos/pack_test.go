@@ -19,6 +19,7 @@ func TestNextMessagePacksOnlyWhatFits(t *testing.T) {
 		"another round":     {func(_ *member, ready []wire.Delivery) { ready[3].Generation = 1 }, 3},
 		"a redelivery":      {func(_ *member, ready []wire.Delivery) { ready[3].Attempt = 2 }, 3},
 		"default settings":  {func(s *member, _ []wire.Delivery) { s.packs = false }, 0},
+		"a stream's start":  {func(s *member, _ []wire.Delivery) { s.singles = 1 }, 0},
 		"large events": {func(_ *member, ready []wire.Delivery) {
 			payload := make([]byte, 1<<20)
 			for i := range ready {

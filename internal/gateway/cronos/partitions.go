@@ -2,6 +2,7 @@ package cronos
 
 import (
 	"context"
+	"math"
 	"slices"
 	"sync"
 
@@ -105,18 +106,28 @@ func (s *partitionServer) count(ctx context.Context, id int32, c timeline.Count)
 }
 
 // lastOffset returns the highest offset that any topic has assigned in the partition with an ID, or
-// -1 if there is none. A client that starts after it is therefore at the end of every topic.
-func (s *partitionServer) lastOffset(ctx context.Context, id int32) (int64, error) {
+// -1 if there is none. It also reports whether all topics end there.
+func (s *partitionServer) lastOffset(ctx context.Context, id int32) (last int64, common bool, err error) {
 	var mu sync.Mutex
-	var highest uint64
-	err := s.eachTopic(ctx, id, func(ctx context.Context, topic string, p *base.Partition) error {
+	lowest, highest := uint64(math.MaxUint64), uint64(0)
+	err = s.eachTopic(ctx, id, func(ctx context.Context, topic string, p *base.Partition) error {
 		next, err := s.events.NextSeqs(ctx, topic, p)
 		mu.Lock()
 		defer mu.Unlock()
-		highest = max(highest, next[*p])
+		lowest, highest = min(lowest, next[*p]), max(highest, next[*p])
 		return err
 	})
-	return int64(highest) - 1, err
+	return int64(highest) - 1, lowest >= highest, err
+}
+
+// endOffset returns a start offset that skips the earlier events of any topic. A client asks for it
+// without naming a topic, so if the topics end at different offsets, it is the current time.
+func (s *partitionServer) endOffset(ctx context.Context, status *partitionStatus) (int64, error) {
+	if status.commonEnd {
+		return status.lastOffset + 1, nil
+	}
+	now, err := s.opts.Timestamp(ctx)
+	return now.Millis(), err
 }
 
 // partitionStatus describes the partitions with an ID in all topics, and the cluster's nodes.
@@ -124,12 +135,13 @@ type partitionStatus struct {
 	layout
 	stored     timeline.Step
 	lastOffset int64
+	commonEnd  bool // all topics have the same last offset
 }
 
 func (s *partitionServer) status(ctx context.Context, id int32) (p partitionStatus, err error) {
 	p.stored, err = s.count(ctx, id, timeline.Count{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}})
 	if err == nil {
-		p.lastOffset, err = s.lastOffset(ctx, id)
+		p.lastOffset, p.commonEnd, err = s.lastOffset(ctx, id)
 	}
 	if err == nil {
 		p.layout, err = s.layout(ctx)
@@ -145,9 +157,13 @@ func (s *partitionServer) GetPartition(
 	if err != nil {
 		return nil, err
 	}
+	end, err := s.endOffset(ctx, &status)
+	if err != nil {
+		return nil, s.Status(ctx, err)
+	}
 	p := s.describePartition(ctx, &status.layout, r.PartitionId)
 	p.SegmentCount = 1 // Otherwise a client takes the last offset 0 to mean that the node has no data.
-	p.DiskUsageBytes, p.LastOffset, p.HighWatermark = int64(status.stored.Bytes), status.lastOffset, status.lastOffset
+	p.DiskUsageBytes, p.LastOffset, p.HighWatermark = int64(status.stored.Bytes), end-1, status.lastOffset
 	return p, nil
 }
 
@@ -197,6 +213,6 @@ func (*partitionServer) SplitPartition(
 	return &cronosdb.SplitPartitionResponse{
 		Error: "the partitions of a topic are fixed; spread them over more ranges with " +
 			"`almanac cluster split --topic TOPIC --partition N`, or give new topics more with " +
-			"`almanac cluster set " + allocator.CronosPartitionsSetting + " N`",
+			"`almanac cluster set " + allocator.CronosPartitionsSetting + " N`, and then restart all consumers",
 	}, nil
 }

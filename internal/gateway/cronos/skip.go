@@ -2,6 +2,8 @@ package cronos
 
 import (
 	"context"
+	"math/rand/v2"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -10,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// skip implements a positive start offset. It selects the events that a stream acks instead of
-// delivering them.
+// skip implements a positive start offset. It selects the events that a stream passes over. They
+// are snoozed and never acked, because another member of the group may want them, now or later.
 //
 // A partition is ordered by due time, so a low offset does not prove that the client has seen an
 // event. The client normally continues after the last event that it received, which has the start
@@ -19,68 +21,66 @@ import (
 // lower offsets that were due no later than that event. The stream skips only those. If that event
 // no longer exists, nothing shows what the client has seen, and the stream skips nothing.
 type skip struct {
-	topic     string
-	partition base.Partition
-	offset    uint64 // the skipped events have lower offsets
-	untilMS   int64  // the skipped events are due at or before this time
-	// beyondEnd is set if the start offset minus one has not been assigned yet. Such an offset is
-	// the end of a longer topic, and does not come from an event.
-	beyondEnd  bool
+	offset     uint64 // the skipped events have lower offsets
+	untilMS    int64  // the skipped events are due at or before this time
+	began      time.Time
 	generation *uint64 // the group's first generation, which a reset replaces
 }
 
-// newSkip returns nil if a start offset skips nothing. That includes a stream of several
-// partitions, because each has its own offsets. The caller must create the group afterwards, so
-// that events which are published to a new group are never skipped.
+// minTimeOffset is above every real offset. A start offset from here on is a time in milliseconds;
+// see endOffset.
+const minTimeOffset = 1 << 40
+
+// newSkip returns nil if a start offset skips nothing. `created` says that the stream has created
+// its group.
 func (s *eventServer) newSkip(
-	ctx context.Context, topic string, partitions []base.Partition, offset int64,
+	ctx context.Context, topic string, partitions []base.Partition, offset int64, group *catalogue.Group, created bool,
 ) (*skip, error) {
-	if offset <= 0 || len(partitions) != 1 {
+	// In these groups, snoozed events would hold up the others.
+	if offset <= 0 || !isUnconstrained(&group.Policy) || group.Policy.RetryLimitSet {
 		return nil, nil
 	}
-	k := &skip{topic: topic, partition: partitions[0]}
-	next, err := s.events.NextSeqs(ctx, k.topic, &k.partition)
+	now, err := s.opts.Timestamp(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if k.offset = uint64(offset); k.offset > next[k.partition] {
-		k.offset, k.beyondEnd = next[k.partition], true
+	k := &skip{offset: uint64(offset), untilMS: now.Millis(), began: s.opts.Now()}
+	if offset >= minTimeOffset && offset <= now.Millis() {
+		k.untilMS = offset - 1
+		return k, nil
 	}
-	return k, nil
-}
-
-// applySkip returns the skip with its time limit, or nil if it does not apply to the group.
-func (s *eventServer) applySkip(ctx context.Context, k *skip, group *catalogue.Group, created bool) (*skip, error) {
-	if k == nil {
+	// Each partition has its own offsets.
+	if len(partitions) != 1 || !created && !group.TrustsOffsets {
 		return nil, nil
 	}
-	// The client repeats its offset whenever it reconnects. Once the topic has grown that far, an
-	// offset from a longer topic would skip events that were published after the first connection.
-	if k.beyondEnd && group.TrustsOffsets {
-		var err error
-		*group, err = events.Groups{Gateway: s.events}.Alter(ctx, k.topic, group.Name, func(g *catalogue.Group) error {
+	next, err := s.events.NextSeqs(ctx, topic, &partitions[0])
+	if err != nil {
+		return nil, err
+	}
+	if k.offset > next[partitions[0]] {
+		return nil, s.distrustOffsets(ctx, topic, group)
+	}
+	return k, s.limitSkip(ctx, k, topic, partitions[0])
+}
+
+// distrustOffsets is for a group whose client has an offset from elsewhere, such as a checkpoint
+// from CronosDB. The client repeats it whenever it reconnects, so it would skip new events once the
+// partition has grown that far.
+func (s *eventServer) distrustOffsets(ctx context.Context, topic string, group *catalogue.Group) (err error) {
+	if group.TrustsOffsets {
+		*group, err = events.Groups{Gateway: s.events}.Alter(ctx, topic, group.Name, func(g *catalogue.Group) error {
 			g.TrustsOffsets = false
 			return nil
 		})
-		if err != nil {
-			return nil, err
-		}
 	}
-	if !created && !group.TrustsOffsets {
-		return nil, nil
-	}
-	return k, s.limitSkip(ctx, k)
+	return err
 }
 
-// limitSkip sets untilMS to the due time of the event before the start offset, but not later than
-// now. It scans the partition up to that event.
-func (s *eventServer) limitSkip(ctx context.Context, k *skip) error {
-	now, err := s.opts.Timestamp(ctx)
-	if k.untilMS = now.Millis(); err != nil || k.beyondEnd {
-		return err
-	}
+// limitSkip lowers untilMS to the due time of the event before the start offset. It scans the
+// partition up to that event.
+func (s *eventServer) limitSkip(ctx context.Context, k *skip, topic string, p base.Partition) error {
 	var lastMS int64
-	err = s.events.Scan(ctx, k.topic, &k.partition, func(e *timeline.Listed) bool {
+	err := s.events.Scan(ctx, topic, &p, func(e *timeline.Listed) bool {
 		switch at := e.Position; {
 		case at.Seq == k.offset-1:
 			lastMS = at.DueMS
@@ -106,4 +106,31 @@ func (k *skip) covers(d *wire.Delivery) bool {
 		k.generation = new(timeline.GroupGeneration(d.Generation))
 	}
 	return *k.generation == timeline.GroupGeneration(d.Generation)
+}
+
+const (
+	minSnooze = 200 * time.Millisecond
+	maxSnooze = time.Hour
+)
+
+// snooze returns the delay after which the group is offered skipped events again. It grows with the
+// stream's age, so that unwanted events cost little, and is random, so that they do not all return
+// at once to a member whose window has room for only a few.
+func (k *skip) snooze(now time.Time) time.Duration {
+	longest := min(max(now.Sub(k.began)/2, minSnooze), maxSnooze)
+	return longest - rand.N(longest/2)
+}
+
+// addSnooze adds the snooze of a delivery to a list of batches.
+func addSnooze(
+	list []timeline.SettleBatch, group base.GroupID, d *wire.Delivery, delay time.Duration,
+) []timeline.SettleBatch {
+	if n := len(list); n == 0 || list[n-1].Partition != d.Partition || list[n-1].Generation != d.Generation {
+		list = append(list, timeline.SettleBatch{Partition: d.Partition, Group: group, Generation: d.Generation})
+	}
+	b := &list[len(list)-1]
+	b.Failures = append(b.Failures, timeline.Failure{
+		Position: d.Event.Position, Kind: timeline.FailureSnooze, Attempt: d.Attempt, DelayMS: delay.Milliseconds(),
+	})
+	return list
 }

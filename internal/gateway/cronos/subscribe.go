@@ -36,6 +36,9 @@ type member struct {
 	number uint64 // see members
 	skip   *skip  // nil unless the start offset skips events
 	packs  bool   // see settings.batches
+	// singles counts down the first events, which are not packed. A crashed client's events return
+	// first and look new, and a crash is charged only to the first event of a message.
+	singles int
 	// unconstrained is set if the group has no order and no flow limits.
 	unconstrained bool
 }
@@ -123,18 +126,16 @@ func receiveFirst(
 func (s *eventServer) subscribe(
 	ctx context.Context, r *cronosdb.SubscribeRequest, topic *topicView, partitions []base.Partition,
 ) (*member, error) {
-	skip, err := s.newSkip(ctx, topic.Name, partitions, r.StartOffset)
-	if err != nil {
-		return nil, err
-	}
 	group, created, err := s.events.EnsureGroup(ctx, &topic.Topic, r.ConsumerGroup,
 		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
 	if err != nil {
 		return nil, err
 	}
-	sub := &member{server: s.Server, name: groupName{topic.Name, group.Name}, packs: topic.settings.batches}
-	sub.unconstrained = group.Policy.Mode != timeline.Ordered && !group.Policy.LimitsFlow()
-	if sub.skip, err = s.applySkip(ctx, skip, &group, created); err != nil {
+	sub := &member{server: s.Server, name: groupName{topic.Name, group.Name}}
+	sub.unconstrained = isUnconstrained(&group.Policy)
+	// A missed deadline fails all events of a message, so each needs a further attempt on its own.
+	sub.packs = topic.settings.batches && group.Policy.MaxAttempts > 1
+	if sub.skip, err = s.newSkip(ctx, topic.Name, partitions, r.StartOffset, &group, created); err != nil {
 		return nil, err
 	}
 	scope := subscription.Scope{
@@ -143,9 +144,14 @@ func (s *eventServer) subscribe(
 	if sub.Subscription, err = s.events.Join(ctx, topic.Topic, group, scope); err != nil {
 		return nil, err
 	}
+	if !created {
+		sub.singles = scope.Window
+	}
 	sub.Grant(scope.Window)
 	return sub, nil
 }
+
+func isUnconstrained(p *timeline.Policy) bool { return p.Mode != timeline.Ordered && !p.LimitsFlow() }
 
 // deliver sends the next deliveries. The window limits them, so their credits are granted again at
 // once.
@@ -160,7 +166,7 @@ func (s *member) deliver(ctx context.Context) error {
 	for rest := batch; len(rest) > 0; {
 		n := 1
 		if s.skips(&rest[0]) {
-			skipped = addAck(skipped, &group, &rest[0])
+			skipped = addSnooze(skipped, group.ID, &rest[0], s.skip.snooze(s.server.opts.Now()))
 		} else {
 			message := s.nextMessage(group.ID, rest)
 			if err := s.client.Send(message); err != nil {
@@ -174,21 +180,12 @@ func (s *member) deliver(ctx context.Context) error {
 	}
 	s.server.opts.Metrics.CountDelivered(s.name.topic, group.Name, apimsg.Deliveries(sent).GetDeliveries())
 	if len(skipped) > 0 {
-		// If this fails, the events return after their ack deadline, and are skipped again.
-		_, _ = s.server.events.Settle(ctx, skipped)
+		// If this fails, the events return after their ack deadline, and are skipped again. It
+		// outlasts the stream, so that no snooze arrives after another member has got the event.
+		_, _ = s.server.events.Settle(s.server.stopping, skipped)
 	}
 	s.Grant(len(batch))
 	return nil
 }
 
 func (s *member) skips(d *wire.Delivery) bool { return s.skip != nil && s.skip.covers(d) }
-
-// addAck adds the ack of a delivery to a list of batches.
-func addAck(list []timeline.SettleBatch, group *catalogue.Group, d *wire.Delivery) []timeline.SettleBatch {
-	if n := len(list); n == 0 || list[n-1].Partition != d.Partition || list[n-1].Generation != d.Generation {
-		list = append(list, timeline.SettleBatch{Partition: d.Partition, Group: group.ID, Generation: d.Generation})
-	}
-	b := &list[len(list)-1]
-	b.Acks, b.Attempts = append(b.Acks, d.Event.Position), append(b.Attempts, d.Attempt)
-	return list
-}

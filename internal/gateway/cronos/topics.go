@@ -74,8 +74,8 @@ func (v *topicView) checkPartition(id int32) error {
 	if id < allPartitions || int64(id) >= int64(max(v.Partitions, v.settings.partitions)) {
 		return fault.New(fault.Invalid, "topic %q has no partition %d, because its number of partitions is %d",
 			v.Name, id, v.Partitions).
-			WithRemedy("use -1 for all partitions, or run `almanac cluster set %s N` before a topic is first used",
-				allocator.CronosPartitionsSetting)
+			WithRemedy("use -1 for all partitions, or run `almanac cluster set %s N` before a topic is first used, "+
+				"and then restart all consumers", allocator.CronosPartitionsSetting)
 	}
 	return nil
 }

@@ -93,7 +93,7 @@ func Flags(f *pflag.FlagSet) {
 	span(f, "timer-resolution", time.Millisecond, "granularity of event and retry timers, from 1ms to 1s. A coarser "+
 		"value reduces timer overhead, but can delay each event by up to this duration")
 	f.String("cronos-node-id", "",
-		"name of this node in CronosDB's API, such as node1; the default is its client address")
+		"name of this node in CronosDB's API, such as node1; among several nodes, the default is its client address")
 	f.Int("metrics-groups", 100,
 		"maximum number of consumer groups that get their own metrics. The groups with the highest lag are chosen")
 	f.String("push-allow", "",

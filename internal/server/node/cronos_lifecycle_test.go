@@ -67,10 +67,30 @@ func TestCronosReschedulesAndCancelsByRevision(t *testing.T) {
 			t.Fatal(cancelled, c.stateOf(ref))
 		}
 	}
+	_, err = c.CancelEvent(c.ctx, changeOf(first, 0))
+	wantCode(t, "a second cancel, of an old revision", err, codes.Aborted)
 	_, err = c.RescheduleEvent(c.ctx, changeOf(cancelled, e.ScheduleTs))
 	wantCode(t, "a reschedule of a cancelled event", err, codes.FailedPrecondition)
 	if got := c.replayIDs(&cronosdb.ReplayRequest{}); got != "" {
 		t.Errorf("the topic still has %q", got)
+	}
+}
+
+func TestCronosRetriesTheCancelOfAnAllowedDuplicate(t *testing.T) {
+	c := startCronos(t, "")
+	e := cronosEvent("t", "a")
+	e.ScheduleTs = time.Now().Add(time.Hour).UnixMilli()
+	r := c.publish(e, true)
+	state := c.stateOf(&cronosdb.EventReference{Topic: "t", MessageId: "a", Offset: r.Offset, Term: r.Term})
+	wrong := proto.CloneOf(state)
+	wrong.Reference.MessageId = "other"
+	_, err := c.CancelEvent(c.ctx, changeOf(wrong, 0))
+	wantCode(t, "another message ID", err, codes.NotFound)
+	for range 2 {
+		cancelled, err := c.CancelEvent(c.ctx, changeOf(state, 0))
+		if c.check(err); !cancelled.Canceled {
+			t.Error(cancelled)
+		}
 	}
 }
 

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"context"
 	"fmt"
 	"math"
 	"testing"
@@ -210,21 +209,37 @@ func TestCronosLastOffsetIsTheEndOfEveryTopic(t *testing.T) {
 		t.Errorf("without events, the last offset is %d", got)
 	}
 	c.publishAll("a", "b", "c")
-	for i, longer := range []int{0, 10} {
-		for j := range longer {
-			c.publish(cronosEvent("longer", fmt.Sprint(j)), false)
-		}
-		last, group := c.lastOffset(), fmt.Sprint("g", i)
-		if want := int64(max(2, longer-1)); last != want {
-			t.Fatalf("the last offset is %d, want %d", last, want)
-		}
-		next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: group, Topic: "t", StartOffset: last + 1})
-		poll.Until(t, 10*time.Second, "the group", func(ctx context.Context) error {
-			_, err := c.GetConsumerGroup(ctx, &cronosdb.GetConsumerGroupRequest{GroupId: group})
-			return err
+	if got := c.lastOffset(); got != 2 {
+		t.Errorf("with one topic, the last offset is %d", got)
+	}
+	for i := range 10 {
+		c.publish(cronosEvent("longer", fmt.Sprint(i)), false)
+	}
+	for _, round := range []string{"1", "2"} { // The second uses the existing group.
+		old := c.publish(cronosEvent("t", "old"+round), false)
+		r := &cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"}
+		poll.True(t, "the next millisecond", func() bool {
+			p, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
+			c.check(err)
+			r.StartOffset = p.LastOffset + 1
+			return r.StartOffset > old.ScheduleTs
 		})
-		c.publishAll(group)
-		c.wantDelivery(next, group)
+		for _, id := range []string{"after the seek ", "before a reconnect "} {
+			c.publishAll(id + round)
+			next, disconnect := c.joinUntil(r)
+			c.ack(&cronosdb.AckRequest{DeliveryId: c.wantDelivery(next, id+round).DeliveryId, Success: true})
+			disconnect()
+		}
+	}
+}
+
+func TestCronosStartOffsetLeavesSkippedEventsToOtherMembers(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a", "b", "c")
+	c.wantFromOffset("g", 2, "c")
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: -1})
+	if got := c.receiveIDs(next, 2); got != "a b" {
+		t.Errorf("got %s", got)
 	}
 }
 
@@ -253,20 +268,16 @@ func TestCronosStartOffsetSparesAGroupFromBeforeLevel10(t *testing.T) {
 	c.wantFromOffset("g", 2, "a", "b", "c")
 }
 
-// The client has sought the end of a longer topic, and repeats that offset when it reconnects.
-func TestCronosStartOffsetBeyondTheEndSkipsNothingLater(t *testing.T) {
+// The client has a checkpoint from CronosDB, and repeats that offset when it reconnects.
+func TestCronosStartOffsetBeyondTheEndSkipsNothing(t *testing.T) {
 	c := startCronos(t, "")
-	c.publishAll("old")
-	whole := c.ctx
-	var disconnect context.CancelFunc
-	c.ctx, disconnect = context.WithCancel(whole)
-	c.join(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: 3})
-	c.ctx = whole
-	poll.True(t, "the skipped event", func() bool { return c.committedOffsets()[0] == 1 })
+	c.publishAll("first")
+	r := &cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: 3}
+	next, disconnect := c.joinUntil(r)
+	c.ack(&cronosdb.AckRequest{DeliveryId: c.wantDelivery(next, "first").DeliveryId, Success: true})
 	disconnect()
 	c.publishAll("a", "b", "c")
-	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: 3})
-	if got := c.receiveIDs(next, 3); got != "a b c" {
+	if got := c.receiveIDs(c.subscribe(r), 3); got != "a b c" {
 		t.Errorf("got %s", got)
 	}
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -34,6 +35,14 @@ func (c *cronosClient) join(r *cronosdb.SubscribeRequest) func() (*cronosdb.Deli
 	return stream.Recv
 }
 
+// joinUntil is like join, and also returns a function that disconnects the stream.
+func (c *cronosClient) joinUntil(r *cronosdb.SubscribeRequest) (func() (*cronosdb.Delivery, error), func()) {
+	own := *c
+	ctx, disconnect := context.WithCancel(c.ctx)
+	own.ctx = ctx
+	return own.join(r), disconnect
+}
+
 // receiveIDs returns the sorted message IDs of the next n deliveries.
 func (c *cronosClient) receiveIDs(next func() (*cronosdb.Delivery, error), n int) string {
 	c.Helper()
@@ -41,7 +50,7 @@ func (c *cronosClient) receiveIDs(next func() (*cronosdb.Delivery, error), n int
 	for range n {
 		d, err := next()
 		c.check(err)
-		ids = append(ids, d.Event.MessageId)
+		ids = append(ids, d.Event.GetMessageId())
 	}
 	slices.Sort(ids)
 	return strings.Join(ids, " ")
@@ -166,7 +175,6 @@ func TestCronosPacksFirstAttemptsAndRedeliversSingly(t *testing.T) {
 	c := startCronos(t, "")
 	c.set("cronos-send-batches", "on")
 	c.publishBatch(cronosEvent("t", "a"), cronosEvent("t", "b"), cronosEvent("t", "c"))
-	c.group(&almanacv1.GroupPolicy{BackoffMs: new(int64(1))})
 	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"})
 	answerBatch := func(success bool) {
 		d, err := next()
@@ -186,6 +194,34 @@ func TestCronosPacksFirstAttemptsAndRedeliversSingly(t *testing.T) {
 	if got := c.receiveIDs(next, 3); got != "d e f" {
 		t.Errorf("got %s", got)
 	}
+}
+
+func TestCronosSendsTheEventsOfACrashedClientSingly(t *testing.T) {
+	c := startCronos(t, "")
+	c.set("cronos-send-batches", "on")
+	c.publishBatch(cronosEvent("t", "a"), cronosEvent("t", "b"), cronosEvent("t", "c"))
+	r := &cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"}
+	next, crash := c.joinUntil(r)
+	if d, err := next(); err != nil || len(d.Batch) != 3 {
+		t.Fatal(d, err)
+	}
+	crash()
+	if got := c.receiveIDs(c.subscribe(r), 3); got != "a b c" {
+		t.Errorf("got %s", got)
+	}
+}
+
+func TestCronosPacksNothingForAGroupWithOneAttempt(t *testing.T) {
+	c := startCronos(t, "")
+	c.set("cronos-send-batches", "on")
+	c.publishBatch(cronosEvent("t", "a"), cronosEvent("t", "b"))
+	c.group(&almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", MaxBufferSize: 2})
+	for _, id := range []string{"a", "b"} {
+		c.ack(&cronosdb.AckRequest{DeliveryId: c.wantDelivery(next, id).DeliveryId, Success: true})
+	}
+	c.publishBatch(cronosEvent("t", "c"), cronosEvent("t", "d"))
+	c.wantDelivery(next, "c")
 }
 
 // The node's disk stalls, so no ack is committed until the test ends.

@@ -223,7 +223,7 @@ func TestCronosPartitionsFollowTheClientsHash(t *testing.T) {
 		return int32(h.Sum64() % 8)
 	}
 	list, err := c.ListPartitions(c.ctx, &cronosdb.ListPartitionsRequest{})
-	if c.check(err); len(list.Partitions) != 8 || list.Partitions[7].LeaderId != c.node.Address() {
+	if c.check(err); len(list.Partitions) != 8 || list.Partitions[7].LeaderId != "node1" || len(list.NodeAddresses) > 0 {
 		t.Error(list)
 	}
 	keyed := cronosEvent("t", "keyed")
@@ -391,7 +391,8 @@ func TestCronosAdministrationReportsCounterparts(t *testing.T) {
 		want(part)(nil, err)
 	}
 	const healthy = `{"healthy":true,"reason":"","status":"healthy"}` + "\n"
-	for path, body := range map[string]string{"/health": "OK", "/health/deep": healthy, "/health/ready": healthy} {
+	const ready = `{"healthy":true,"reason":"","status":"ready"}` + "\n"
+	for path, body := range map[string]string{"/health": "OK", "/health/deep": healthy, "/health/ready": ready} {
 		w := httptest.NewRecorder()
 		if c.node.admin.Handler().ServeHTTP(w, httptest.NewRequest("GET", path, nil)); w.Body.String() != body {
 			t.Errorf("%s: %s", path, w.Body)
