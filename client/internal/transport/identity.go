@@ -289,7 +289,8 @@ func (s *Server) requestIdentity() (any, error) {
 	shown := &shownIdentity{connection: s.latest.Load()}
 	if ids := header.Get(identityService); len(ids) > 0 {
 		shown.id = ids[0]
-	} else if !s.membership.isEndpoint(s) {
+	}
+	if shown.id == "" && !s.membership.isEndpoint(s) {
 		s.membership.refreshLevel(ctx)
 	}
 	s.shown.Store(shown)

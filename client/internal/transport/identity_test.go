@@ -39,10 +39,16 @@ func (n *identifiedNode) Check(
 	return new(healthpb.HealthCheckResponse), grpc.SetHeader(ctx, metadata.Pairs(identityService, n.id))
 }
 
+type finalizedCluster struct{ clienttest.Cluster }
+
+func (finalizedCluster) Level(context.Context, *almanacv1.LevelRequest) (*almanacv1.LevelResponse, error) {
+	return &almanacv1.LevelResponse{Level: identityLevel}, nil
+}
+
 func (n *identifiedNode) listen(t *testing.T) *bufconn.Listener {
 	l, s := bufconn.Listen(1<<16), grpc.NewServer()
 	healthpb.RegisterHealthServer(s, n)
-	almanacv1.RegisterClusterServer(s, clienttest.Cluster{})
+	almanacv1.RegisterClusterServer(s, finalizedCluster{})
 	go func() { _ = s.Serve(l) }()
 	t.Cleanup(s.Stop)
 	return l
@@ -124,6 +130,25 @@ func TestPoolKeepsItsClusterBehindLoadBalancer(t *testing.T) {
 		got := []string{admitted(20, y, y, y, x), admitted(1, x), admitted(2, y), admitted(10, y), admitted(10, x)}
 		if strings.Contains(got[0], "y") || strings.Join(got[1:], ",") != "x,,y," {
 			t.Errorf("calls have gone to %q", got)
+		}
+	})
+}
+
+func TestPoolDistrustsAddressWithoutIDOnceItsClusterIsFinalized(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		listeners := map[string]*bufconn.Listener{
+			"a:1": (&identifiedNode{id: "x"}).listen(t), "b:1": new(identifiedNode).listen(t),
+		}
+		dial := grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			return listeners[address].DialContext(ctx)
+		})
+		p := openWith(t, Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{dial}})
+		if e := p.Options.membership.survey(t.Context()); e != nil {
+			t.Fatal(e)
+		}
+		p.Options.level.Store(MinLevel)
+		if p.Options.membership.admit(t.Context(), must[*Server](t)(p.server("b:1"))) == nil {
+			t.Error("the address may receive calls")
 		}
 	})
 }
