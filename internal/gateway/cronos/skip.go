@@ -24,6 +24,7 @@ type skip struct {
 	offset     uint64 // the skipped events have lower offsets
 	untilMS    int64  // the skipped events are due at or before this time
 	began      time.Time
+	snoozes    int64   // so far
 	generation *uint64 // the group's first generation, which a reset replaces
 }
 
@@ -114,10 +115,11 @@ const (
 )
 
 // snooze returns the delay after which the group is offered skipped events again. It grows with the
-// stream's age, so that unwanted events cost little, and is random, so that they do not all return
-// at once to a member whose window has room for only a few.
+// stream's age and with its snoozes, so that a large backlog costs little. It is random, so that the
+// events do not all return at once to a member whose window has room for only a few.
 func (k *skip) snooze(now time.Time) time.Duration {
-	longest := min(max(now.Sub(k.began)/2, minSnooze), maxSnooze)
+	k.snoozes++
+	longest := min(max(now.Sub(k.began)/2, time.Duration(k.snoozes)*time.Millisecond, minSnooze), maxSnooze)
 	return longest - rand.N(longest/2)
 }
 
