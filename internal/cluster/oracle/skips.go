@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// skipProbation is how long the oracle doubts that the time which it has skipped has really passed.
-// Time synchronization usually corrects a wrong clock sooner.
-const skipProbation = 10 * time.Minute
+// Probation is how long a forward jump of the median must last before the skipped time counts as
+// real (T6). Time synchronization usually corrects a wrong clock sooner.
+const Probation = 10 * time.Minute
 
 // recentSkips is the time that the oracle has recently skipped by following the median forward. The
 // oracle cannot tell a wrong clock from a resumed machine or an outage. Events fall due at once,
@@ -21,7 +21,7 @@ type recentSkips struct {
 
 func (s *recentSkips) add(ms int64, now clock.Mono) {
 	if ms > base.MaxLeadMS {
-		*s = recentSkips{totalMS: s.at(now) + ms, until: now.Add(skipProbation)}
+		*s = recentSkips{totalMS: s.at(now) + ms, until: now.Add(Probation)}
 	}
 }
 

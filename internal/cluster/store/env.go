@@ -6,11 +6,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // env implements replica.Env, the node services that replicas use.
-type env struct{ store *Store }
+type env struct {
+	store *Store
+	// recorded is what the replica's lead said about the median wall clock when the replica was
+	// opened, or nil if there was no lead.
+	recorded *medianReport
+}
+
+func newEnv(s *Store, st *command.State) env {
+	return env{store: s, recorded: recordedMedian(st, s.opts.Clock.Mono())}
+}
 
 func (e env) Timestamps(r base.RangeID, n int, token uint64) {
 	e.store.oracle.FetchTimestamps(n, func(first base.Timestamp, err error) {

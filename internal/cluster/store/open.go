@@ -40,7 +40,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		Machine:          m,
 		Log:              s.opts.Log.Log(d.Range),
 		Engine:           s.opts.Engine,
-		Env:              env{s},
+		Env:              newEnv(s, st),
 		ProtocolSwitcher: &s.switcher,
 		Lease:            s.lease.of(d.Range),
 		Steady:           s.opts.Steady,
