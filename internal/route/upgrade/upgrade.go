@@ -23,6 +23,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -99,6 +100,13 @@ type State struct {
 
 	nodes []base.NodeID
 	asOf  base.Timestamp
+	delay time.Duration
+}
+
+// due reports whether the delay has really passed. The cluster's time may have jumped (T6), so the
+// lower bound on the median wall clock must agree. A new process may have missed that jump.
+func (s *State) due(medianMS int64, uptime time.Duration) bool {
+	return s.DueMS != 0 && min(s.asOf.Millis(), medianMS) >= s.DueMS && uptime >= min(s.delay, oracle.Probation)
 }
 
 // Level returns the cluster's feature level. If this node knows only a lower one than atLeast, it
@@ -144,10 +152,11 @@ func (u *Upgrades) State(ctx context.Context) (State, error) {
 		}
 	}
 	// An unreadable delay counts as off, because finalization cannot be undone.
-	if delay, _ := parseDelay(record.FinalizeAfter); delay > 0 && allUpgraded {
+	s.delay, _ = parseDelay(record.FinalizeAfter)
+	if s.delay > 0 && allUpgraded {
 		// The record is missing if a node of the previous release led the system range while it
 		// recorded the last upgrade.
-		s.DueMS = cmp.Or(record.NodeUpgraded, lastChange).Millis() + delay.Milliseconds()
+		s.DueMS = cmp.Or(record.NodeUpgraded, lastChange).Millis() + s.delay.Milliseconds()
 	}
 	return s, nil
 }
@@ -244,7 +253,7 @@ func (u *Upgrades) callAll(nodes []base.NodeID, m wire.Method) string {
 // It acts only while this node leads the system range, and returns when ctx is done or the upgrade
 // is finalized.
 func (u *Upgrades) Run(ctx context.Context) {
-	reported := ""
+	began, reported := u.opts.Store.Clock().Mono(), ""
 	for u.opts.Store.Level() < command.Level {
 		select {
 		case <-ctx.Done():
@@ -255,7 +264,9 @@ func (u *Upgrades) Run(ctx context.Context) {
 			continue
 		}
 		s, err := u.State(ctx)
-		if err != nil || s.Stage == Finalized || s.Stage == Pending && (s.DueMS == 0 || s.asOf.Millis() < s.DueMS) {
+		median, _ := u.opts.Store.MedianClock()
+		uptime := u.opts.Store.Clock().Mono().Sub(began)
+		if err != nil || s.Stage == Finalized || s.Stage == Pending && !s.due(median.EarliestMS, uptime) {
 			continue
 		}
 		// The confirmations can take seconds, during which an operator may turn the delay off.
