@@ -38,7 +38,9 @@ type ErrorDetail struct {
 	// errors about where keys are stored, such as "wrong_range".
 	Routes []*Route `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
 	// How long to wait before a retry, in milliseconds. It is set for "rate_limited", and for the
-	// "unknown_outcome" of a write that is still queued in an overloaded range.
+	// "unknown_outcome" of a write that is still queued in an overloaded range. It is also set for
+	// the "invalid_argument" of a due time that the cluster's time has skipped, and is then the time
+	// until that due time. Only the reason says whether to retry.
 	RetryAfterMs int64 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// The event operation that was rejected. Set only if the reason is "item_refused".
 	Refused       *RefusedItem `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`

@@ -58,7 +58,9 @@ export type ErrorDetail = Message<"almanac.v1.ErrorDetail"> & {
 
   /**
    * How long to wait before a retry, in milliseconds. It is set for "rate_limited", and for the
-   * "unknown_outcome" of a write that is still queued in an overloaded range.
+   * "unknown_outcome" of a write that is still queued in an overloaded range. It is also set for
+   * the "invalid_argument" of a due time that the cluster's time has skipped, and is then the time
+   * until that due time. Only the reason says whether to retry.
    *
    * @generated from field: int64 retry_after_ms = 6;
    */
