@@ -2,6 +2,7 @@ package outbox
 
 import (
 	"context"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -28,7 +29,17 @@ func TestRelayKeepsDelaysWhileClusterIsAhead(t *testing.T) {
 	t.Cleanup(func() { _ = f.client.Close() })
 	f.relay = f.newRelay(f.client)
 	f.createTopic("jobs", client.TopicOptions{Partitions: 1})
+	// Until its first heartbeat, the node goes by its own clock. It could then reject due times, and
+	// accept them again when it gets the median from before the correction.
+	poll.True(t, "a heartbeat", func() bool {
+		status, _ := f.client.Cluster.Status(f.ctx)
+		return status.GetNodesAlive() == 1
+	})
 	ahead.Store(0)
+	poll.True(t, "the oracle to notice the correction", func() bool {
+		status, _ := f.client.Cluster.Status(f.ctx)
+		return strings.Contains(strings.Join(status.GetProblems(), "\n"), "ahead of its clocks")
+	})
 	poll.True(t, "the node to reject due times", func() bool {
 		_, err := f.client.Events.Reschedule(f.ctx, "jobs", client.EventRef{MessageID: "none"},
 			client.NewEvent{Due: time.Now().Add(day)})
