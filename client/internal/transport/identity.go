@@ -48,7 +48,6 @@ type membership struct {
 	pool    *Pool
 	own     atomic.Pointer[identity] // nil until an endpoint has responded to a survey
 	surveys singleflight.Group
-	former  []string // the IDs of replaced clusters; only seekSuccessor uses them
 }
 
 // admit returns an error unless the server may receive calls.
@@ -183,7 +182,7 @@ func (m *membership) choose(shown []identity) *rpcerr.Error {
 }
 
 // seekSuccessor adopts another cluster if the endpoints keep showing it, while no known address
-// shows the client's own. It never returns to an earlier one.
+// shows the client's own.
 func (m *membership) seekSuccessor() {
 	ctx, cancel := context.WithCancel(m.pool.ctx)
 	defer cancel()
@@ -202,12 +201,11 @@ func (m *membership) seekSuccessor() {
 		}
 		shown, agreed := m.consensus(ctx)
 		changed := i > 0 && shown.id != successor.id
-		if !agreed || changed || shown.id == own.id || slices.Contains(m.former, shown.id) {
+		if !agreed || changed || shown.id == own.id {
 			return
 		}
 		successor = shown
 	}
-	m.former = append(m.former, own.id)
 	m.own.Store(&successor)
 }
 

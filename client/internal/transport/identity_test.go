@@ -128,7 +128,7 @@ func TestPoolKeepsItsClusterBehindLoadBalancer(t *testing.T) {
 			t.Fatal(e)
 		}
 		got := []string{admitted(20, y, y, y, x), admitted(1, x), admitted(2, y), admitted(10, y), admitted(10, x)}
-		if strings.Contains(got[0], "y") || strings.Join(got[1:], ",") != "x,,y," {
+		if strings.Contains(got[0], "y") || strings.Join(got[1:], ",") != "x,,y,x" {
 			t.Errorf("calls have gone to %q", got)
 		}
 	})

@@ -65,9 +65,11 @@ def test_client_follows_another_cluster_only_once_most_endpoints_have_changed(pr
 def test_client_with_one_endpoint_sends_no_probe_and_follows_a_replacement(proxy, proxied, other, name):
     proxied.put(name, "first")
     assert [method for method, _, _ in proxy.requests] == ["Level", "Put"]
-    proxy.target = other.endpoint
+    own, proxy.target = proxy.target, other.endpoint
     proxied.put(name, "second")
     assert exists(other, name)
+    proxy.target = own
+    proxied.put(name, "back in the first cluster")
 
 
 def test_client_keeps_its_cluster_while_a_load_balancer_also_leads_to_another(proxy, proxied, other, name):

@@ -40,8 +40,6 @@ export class Membership {
   #own: Identity | undefined;
   /** When a node last showed the ID of that cluster. */
   #seenAt = 0;
-  /** The IDs of replaced clusters. */
-  readonly #former = new Set<string>();
   #seekingSuccessor = false;
   #learned: string[] = [];
   /** Whether an endpoint has ever looked like a node. */
@@ -211,14 +209,13 @@ export class Membership {
     return undefined;
   }
 
-  /** Adopts another cluster if the endpoints keep showing it. It never returns to an earlier one. */
+  /** Adopts another cluster if the endpoints keep showing it. */
   async #seekSuccessor(): Promise<void> {
     if (this.#seekingSuccessor) return;
     this.#seekingSuccessor = true;
     const successor = await this.#awaitSuccessor();
     this.#seekingSuccessor = false;
-    if (!successor || !this.#own) return;
-    this.#former.add(this.#own.id);
+    if (!successor) return;
     this.#own = successor;
     this.#learned = [];
     this.#provenAt.clear();
@@ -233,7 +230,7 @@ export class Membership {
       await new Promise<void>((resolve) => startTimer(successionInterval, resolve).unref());
       const shown = (await this.#collect()).filter(({ id }) => id);
       successor ??= shown[0];
-      const agreed = shown.every(({ id }) => id === successor?.id && !this.#former.has(id));
+      const agreed = shown.every(({ id }) => id === successor?.id);
       if (!agreed || 2 * shown.length <= this.endpoints.length || this.#seenAt >= began) return undefined;
     }
     return successor;

@@ -54,7 +54,6 @@ class Membership:
         self._allows = allows
         self._own: _Identity | None = None  # until an endpoint has responded
         self._seen_at = -math.inf  # when a node last showed the ID of that cluster
-        self._former: set[str | None] = set()  # the IDs of replaced clusters
         self._succession: asyncio.Task[None] | None = None
         self._learned: list[httpx.URL] = []
         self._direct = False  # An endpoint has looked like a node.
@@ -227,7 +226,7 @@ class Membership:
         return None
 
     async def _seek_successor(self) -> None:
-        """Adopt another cluster if the endpoints keep showing it, but never an earlier one.
+        """Adopt another cluster if the endpoints keep showing it.
 
         It takes a majority of them, because a single node may have lost its disk while the others
         are down.
@@ -241,9 +240,8 @@ class Membership:
             shown = [identity for identity in await self._collect() if identity.id]
             ids |= {identity.id for identity in shown}
             agreed = len(ids) == 1 and 2 * len(shown) > len(self.endpoints)
-            if not agreed or ids <= self._former or self._seen_at >= began:
+            if not agreed or self._seen_at >= began:
                 return
-        self._former.add(self._own_id)
         self._own = shown[0]
         self._learned = []
         self._proven_at.clear()
