@@ -97,6 +97,9 @@ func kindOf(request proto.Message) string {
 		if field := m.WhichOneof(m.Descriptor().Oneofs().ByName("request")); field != nil {
 			return kindOf(m.Get(field).Message().Interface())
 		}
+	case *almanacv1.PutRequest, *almanacv1.DeleteRequest, *almanacv1.TxnRequest:
+		// These share a kind, so that the writes of a key stay in order.
+		return "write " + request.(interface{ GetKeyspace() string }).GetKeyspace()
 	case *almanacv1.CommitRequest:
 		for _, item := range r.Items {
 			if publish := item.GetPublish(); publish != nil {

@@ -5,7 +5,8 @@ from functools import partial
 
 import pytest
 
-from almanac import AlmanacError, AsyncAlmanac
+from almanac import AlmanacError, AsyncAlmanac, api
+from almanac._transport.session import _kind_of
 from almanac._transport.window import Window
 
 
@@ -200,3 +201,10 @@ def test_one_call_of_each_kind_passes_the_queue_at_a_time():
         assert [call.done() for call in calls] == [True, False, True, True, False]
 
     asyncio.run(main())
+
+
+def test_delete_does_not_pass_an_earlier_put():
+    put = _kind_of("Put", api.PutRequest(keyspace="a"))
+    assert _kind_of("Delete", api.DeleteRequest(keyspace="a")) == put
+    assert _kind_of("Txn", api.TxnRequest(keyspace="a")) == put
+    assert _kind_of("Put", api.PutRequest(keyspace="b")) != put

@@ -204,3 +204,13 @@ test("one call of each kind passes the queue at a time, in order", async () => {
   signal.abort();
   assert.deepEqual(started, ["slow 1", "put 1", "put 2"]);
 });
+
+test("a delete does not pass an earlier put", async () => {
+  const load = (path) => import(new URL(path, import.meta.resolve("@almanacdb/client")));
+  const { kindOf } = await load("transport/admission.js");
+  const { KV } = await load("gen/almanac/v1/kv_pb.js");
+  const put = kindOf(KV.method.put, { keyspace: "a" });
+  assert.equal(kindOf(KV.method.delete, { keyspace: "a" }), put);
+  assert.equal(kindOf(KV.method.txn, { keyspace: "a" }), put);
+  assert.notEqual(kindOf(KV.method.put, { keyspace: "b" }), put);
+});

@@ -40,11 +40,15 @@ export class Windows {
   }
 }
 
+/** These share a kind, so that the writes of a key stay in order. */
+const keyWrites = new Set<DescMethod>([KV.method.put, KV.method.delete, KV.method.txn]);
+
 /** Returns a text that is equal for requests that probably wait for the same thing. */
 export function kindOf(method: DescMethod, request: object): string {
   const { topic, keyspace, items } = request as Partial<
     Pick<PublishRequest, "topic"> & Pick<PutRequest, "keyspace"> & Pick<CommitRequest, "items">
   >;
+  if (keyWrites.has(method)) return `write ${keyspace ?? ""}`;
   const publish = items?.map(({ item }) => item).find((item) => item.case === "publish");
   return `${method.parent.name}.${method.name} ${topic ?? keyspace ?? publish?.value.topic ?? ""}`;
 }

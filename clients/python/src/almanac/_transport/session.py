@@ -442,6 +442,8 @@ class Session:
 
 def _kind_of(path: str, request: Message) -> tuple[str, str]:
     """Return a value that is equal for requests that probably wait for the same thing."""
+    if isinstance(request, (api.PutRequest, api.DeleteRequest, api.TxnRequest)):
+        return "write", request.keyspace  # The writes of a key thus stay in order.
     if isinstance(request, api.CommitRequest):
         return path, next((item.publish.topic for item in request.items if item.HasField("publish")), "")
     return path, getattr(request, "topic", "") or getattr(request, "keyspace", "")
