@@ -49,28 +49,7 @@ func (s *eventServer) CancelEvent(
 	if r.ScheduleTs != 0 {
 		return nil, s.Status(ctx, fault.New(fault.Invalid, "schedule_ts must be 0 in a cancel"))
 	}
-	state, err := s.changeEvent(ctx, r)
-	if _, at := locate(r.ExpectedRevisionOffset, r.ExpectedRevisionTerm); status.Code(err) == codes.NotFound &&
-		s.isGoneEarly(ctx, r.Reference, at) {
-		return stateResponse(r.Reference, at, true), nil
-	}
-	return state, err
-}
-
-// isGoneEarly reports whether an event has vanished from a position that is not due yet, which
-// takes a cancel. An event that was published with allow_duplicate leaves no other trace.
-func (s *eventServer) isGoneEarly(ctx context.Context, ref *cronosdb.EventReference, at base.Position) bool {
-	p, original := locate(ref.Offset, ref.Term)
-	next, err := s.events.NextSeqs(ctx, ref.Topic, &p)
-	if err != nil || at.DueMS <= s.opts.Now().UnixMilli() || at.Seq < original.Seq || at.Seq >= next[p] {
-		return false
-	}
-	for _, position := range []base.Position{original, at} {
-		if state, err := s.events.StateOf(ctx, ref.Topic, p, position, ref.MessageId); err != nil || state != nil {
-			return false
-		}
-	}
-	return true
+	return s.changeEvent(ctx, r)
 }
 
 // RescheduleEvent implements cronosdb.EventServiceServer.

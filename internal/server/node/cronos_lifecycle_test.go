@@ -76,7 +76,7 @@ func TestCronosReschedulesAndCancelsByRevision(t *testing.T) {
 	}
 }
 
-func TestCronosRetriesTheCancelOfAnAllowedDuplicate(t *testing.T) {
+func TestCronosCancelsAnAllowedDuplicateOnce(t *testing.T) {
 	c := startCronos(t, "")
 	e := cronosEvent("t", "a")
 	e.ScheduleTs = time.Now().Add(time.Hour).UnixMilli()
@@ -86,12 +86,13 @@ func TestCronosRetriesTheCancelOfAnAllowedDuplicate(t *testing.T) {
 	wrong.Reference.MessageId = "other"
 	_, err := c.CancelEvent(c.ctx, changeOf(wrong, 0))
 	wantCode(t, "another message ID", err, codes.NotFound)
-	for range 2 {
-		cancelled, err := c.CancelEvent(c.ctx, changeOf(state, 0))
-		if c.check(err); !cancelled.Canceled {
-			t.Error(cancelled)
-		}
+	cancelled, err := c.CancelEvent(c.ctx, changeOf(state, 0))
+	if c.check(err); !cancelled.Canceled {
+		t.Error(cancelled)
 	}
+	// The event has left no trace, just like one that was rescheduled, delivered and deleted.
+	_, err = c.CancelEvent(c.ctx, changeOf(state, 0))
+	wantCode(t, "a repeated cancel", err, codes.NotFound)
 }
 
 func TestCronosChangesRejectDueEventsAndWrongReferences(t *testing.T) {
