@@ -1289,8 +1289,8 @@ type PartitionInfo struct {
 	ReplicaIds []string `protobuf:"bytes,4,rep,name=replica_ids,json=replicaIds,proto3" json:"replica_ids,omitempty"`
 	// The highest offset in any topic, or -1 if there is none. Only GetPartition sets it.
 	HighWatermark int64 `protobuf:"varint,5,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
-	// One below the start offset that skips all earlier events. That is high_watermark, or a time in
-	// milliseconds if the topics end at different offsets.
+	// One below the start offset that skips all earlier events. That offset stands for the current
+	// time, so do not calculate with it. A replay from it ignores count.
 	LastOffset int64 `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
 	// 1. Only GetPartition sets it.
 	SegmentCount int32 `protobuf:"varint,7,opt,name=segment_count,json=segmentCount,proto3" json:"segment_count,omitempty"`

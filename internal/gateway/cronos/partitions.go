@@ -2,7 +2,6 @@ package cronos
 
 import (
 	"context"
-	"math"
 	"slices"
 	"sync"
 
@@ -106,28 +105,18 @@ func (s *partitionServer) count(ctx context.Context, id int32, c timeline.Count)
 }
 
 // lastOffset returns the highest offset that any topic has assigned in the partition with an ID, or
-// -1 if there is none. It also reports whether all topics end there.
-func (s *partitionServer) lastOffset(ctx context.Context, id int32) (last int64, common bool, err error) {
+// -1 if there is none.
+func (s *partitionServer) lastOffset(ctx context.Context, id int32) (int64, error) {
 	var mu sync.Mutex
-	lowest, highest := uint64(math.MaxUint64), uint64(0)
-	err = s.eachTopic(ctx, id, func(ctx context.Context, topic string, p *base.Partition) error {
+	var highest uint64
+	err := s.eachTopic(ctx, id, func(ctx context.Context, topic string, p *base.Partition) error {
 		next, err := s.events.NextSeqs(ctx, topic, p)
 		mu.Lock()
 		defer mu.Unlock()
-		lowest, highest = min(lowest, next[*p]), max(highest, next[*p])
+		highest = max(highest, next[*p])
 		return err
 	})
-	return int64(highest) - 1, lowest >= highest, err
-}
-
-// endOffset returns a start offset that skips the earlier events of any topic. A client asks for it
-// without naming a topic, so if the topics end at different offsets, it is the current time.
-func (s *partitionServer) endOffset(ctx context.Context, status *partitionStatus) (int64, error) {
-	if status.commonEnd {
-		return status.lastOffset + 1, nil
-	}
-	now, err := s.opts.Timestamp(ctx)
-	return now.Millis(), err
+	return int64(highest) - 1, err
 }
 
 // partitionStatus describes the partitions with an ID in all topics, and the cluster's nodes.
@@ -135,13 +124,14 @@ type partitionStatus struct {
 	layout
 	stored     timeline.Step
 	lastOffset int64
-	commonEnd  bool // all topics have the same last offset
 }
 
 func (s *partitionServer) status(ctx context.Context, id int32) (p partitionStatus, err error) {
-	p.stored, err = s.count(ctx, id, timeline.Count{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}})
+	// Stored totals answer this count. Leaving out the cancelled events would take a scan.
+	all := timeline.Filter{States: timeline.Pending | timeline.Due | timeline.Cancelled}
+	p.stored, err = s.count(ctx, id, timeline.Count{Filter: all})
 	if err == nil {
-		p.lastOffset, p.commonEnd, err = s.lastOffset(ctx, id)
+		p.lastOffset, err = s.lastOffset(ctx, id)
 	}
 	if err == nil {
 		p.layout, err = s.layout(ctx)
@@ -157,13 +147,14 @@ func (s *partitionServer) GetPartition(
 	if err != nil {
 		return nil, err
 	}
-	end, err := s.endOffset(ctx, &status)
+	now, err := s.opts.Timestamp(ctx)
 	if err != nil {
 		return nil, s.Status(ctx, err)
 	}
 	p := s.describePartition(ctx, &status.layout, r.PartitionId)
 	p.SegmentCount = 1 // Otherwise a client takes the last offset 0 to mean that the node has no data.
-	p.DiskUsageBytes, p.LastOffset, p.HighWatermark = int64(status.stored.Bytes), end-1, status.lastOffset
+	p.DiskUsageBytes, p.HighWatermark = int64(status.stored.Bytes), status.lastOffset
+	p.LastOffset = timeOffset(now.Millis()) - 1 // a client adds 1
 	return p, nil
 }
 

@@ -100,13 +100,19 @@ func (s *eventServer) checkReplay(ctx context.Context, r *cronosdb.ReplayRequest
 }
 
 // replay selects events either by due time or by offset. A time bound overrides start_offset and
-// count, because CronosDB's Go client sends a count of 1 with every time range.
+// count, because CronosDB's Go client sends a count of 1 with every time range. A time offset
+// overrides count, which may be either a number of events or the distance to another time offset.
 func (s *eventServer) replay(
 	ctx context.Context, r *cronosdb.ReplayRequest, p *base.Partition, send func([]timeline.Listed, events.Mark) error,
 ) error {
 	stored := events.Stored{Partition: p}
 	if r.StartTs == 0 && r.EndTs == 0 {
-		if stored.FromSeq = uint64(max(r.StartOffset, 0)); r.Count > 0 {
+		if err := checkStartOffset(r.StartOffset); err != nil {
+			return err
+		}
+		if ms, ok := timeOfOffset(r.StartOffset); ok {
+			stored.FromMS = ms
+		} else if stored.FromSeq = uint64(max(r.StartOffset, 0)); r.Count > 0 {
 			stored.ToSeq = stored.FromSeq + uint64(r.Count)
 		}
 		return s.events.ReplayStored(ctx, r.Topic, stored, send)

@@ -20,6 +20,8 @@ import (
 // offset minus one. Replays and deliveries are in order of due time, so it has also received the
 // lower offsets that were due no later than that event. The stream skips only those. If that event
 // no longer exists, nothing shows what the client has seen, and the stream skips nothing.
+//
+// A time offset needs no such event. It skips the events that were due before its time.
 type skip struct {
 	offset     uint64 // the skipped events have lower offsets
 	untilMS    int64  // the skipped events are due at or before this time
@@ -27,10 +29,6 @@ type skip struct {
 	snoozes    int64   // so far
 	generation *uint64 // the group's first generation, which a reset replaces
 }
-
-// minTimeOffset is above every real offset. A start offset from here on is a time in milliseconds;
-// see endOffset.
-const minTimeOffset = 1 << 40
 
 // newSkip returns nil if a start offset skips nothing. `created` says that the stream has created
 // its group.
@@ -46,8 +44,8 @@ func (s *eventServer) newSkip(
 		return nil, err
 	}
 	k := &skip{offset: uint64(offset), untilMS: now.Millis(), began: s.opts.Now()}
-	if offset >= minTimeOffset && offset <= now.Millis() {
-		k.untilMS = offset - 1
+	if ms, ok := timeOfOffset(offset); ok && ms <= now.Millis() {
+		k.untilMS = ms - 1
 		return k, nil
 	}
 	// Each partition has its own offsets.
@@ -115,8 +113,8 @@ const (
 )
 
 // snooze returns the delay after which the group is offered skipped events again. It grows with the
-// stream's age and with its snoozes, so that a large backlog costs little. It is random, so that the
-// events do not all return at once to a member whose window has room for only a few.
+// stream's age and with its snoozes, so that a large backlog costs little. It is random, so that
+// the events do not all return at once to a member whose window has room for only a few.
 func (k *skip) snooze(now time.Time) time.Duration {
 	k.snoozes++
 	longest := min(max(now.Sub(k.began)/2, time.Duration(k.snoozes)*time.Millisecond, minSnooze), maxSnooze)

@@ -119,7 +119,7 @@ func receiveFirst(
 		case r.StartOffset < groupOffset:
 			return nil, fault.New(fault.Invalid, "start_offset must not be below -1")
 		}
-		return r, catalogue.CheckName("group", r.ConsumerGroup)
+		return r, cmp.Or(catalogue.CheckName("group", r.ConsumerGroup), checkStartOffset(r.StartOffset))
 	}
 }
 

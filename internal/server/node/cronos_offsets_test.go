@@ -70,10 +70,28 @@ func (c *cronosClient) lastOffset() int64 {
 	p, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
 	c.check(err)
 	log, err := c.GetWALStatus(c.ctx, &cronosdb.GetWALStatusRequest{})
-	if c.check(err); p.HighWatermark != p.LastOffset || log.LastOffset != p.LastOffset {
+	if c.check(err); p.HighWatermark != log.LastOffset {
 		c.Errorf("the last offsets differ: %v and %v", p, log)
 	}
-	return p.LastOffset
+	return log.LastOffset
+}
+
+// seekLatest does what CronosDB's client does.
+func (c *cronosClient) seekLatest() int64 {
+	c.Helper()
+	p, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
+	c.check(err)
+	return p.LastOffset + 1
+}
+
+// seekPastHistory seeks until no event of the topic t is as recent as the result.
+func (c *cronosClient) seekPastHistory() (offset int64) {
+	c.Helper()
+	poll.True(c.T, "the next millisecond", func() bool {
+		offset = c.seekLatest()
+		return c.replayIDs(&cronosdb.ReplayRequest{StartOffset: offset}) == ""
+	})
+	return offset
 }
 
 func TestCronosReplaySelectsByTimeOrByOffset(t *testing.T) {
@@ -216,14 +234,8 @@ func TestCronosLastOffsetIsTheEndOfEveryTopic(t *testing.T) {
 		c.publish(cronosEvent("longer", fmt.Sprint(i)), false)
 	}
 	for _, round := range []string{"1", "2"} { // The second uses the existing group.
-		old := c.publish(cronosEvent("t", "old"+round), false)
-		r := &cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"}
-		poll.True(t, "the next millisecond", func() bool {
-			p, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
-			c.check(err)
-			r.StartOffset = p.LastOffset + 1
-			return r.StartOffset > old.ScheduleTs
-		})
+		c.publishAll("old" + round)
+		r := &cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: c.seekPastHistory()}
 		for _, id := range []string{"after the seek ", "before a reconnect "} {
 			c.publishAll(id + round)
 			next, disconnect := c.joinUntil(r)
@@ -231,6 +243,49 @@ func TestCronosLastOffsetIsTheEndOfEveryTopic(t *testing.T) {
 			disconnect()
 		}
 	}
+}
+
+func TestCronosSeekLatestSkipsTheHistoryOfAnyTopic(t *testing.T) {
+	t.Parallel()
+	for _, partitions := range []uint32{1, 8} {
+		t.Run(fmt.Sprint(partitions, " partitions"), func(t *testing.T) {
+			c := startCronos(t, "")
+			c.createTopic(partitions)
+			c.publishAll("a", "b", "c", "d")
+			c.publishAt("cancelled", time.Now().Add(time.Hour))
+			_, err := c.own.Events.Cancel(c.ctx, "t", client.EventRef{MessageID: "cancelled"})
+			c.check(err)
+			offset := c.seekPastHistory()
+			c.publishAt("new", time.UnixMilli(1))
+			c.wantFromOffset("g", offset, "new")
+		})
+	}
+}
+
+func TestCronosSeekLatestSkipsNothingInALaterTopic(t *testing.T) {
+	c := startCronos(t, "")
+	c.publish(cronosEvent("other", "old"), false)
+	offset := c.seekLatest()
+	c.publishAll("a", "b")
+	c.wantFromOffset("g", offset, "a", "b")
+}
+
+func TestCronosReplayStartsAtTheResultOfSeekLatest(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("old")
+	start := c.seekPastHistory()
+	c.publishAt("x", time.Now().Add(time.Hour))
+	c.publishAt("a", time.UnixMilli(1))
+	end := c.seekLatest()
+	for _, count := range []int64{0, 2, end - start} {
+		if got := c.replayIDs(&cronosdb.ReplayRequest{StartOffset: start, Count: count}); got != "ax" {
+			t.Errorf("with the count %d, got %q", count, got)
+		}
+	}
+	_, err := c.replay(&cronosdb.ReplayRequest{Topic: "t", StartOffset: end - 2})
+	wantCode(t, "a replay of the last two events", err, codes.InvalidArgument)
+	_, err = c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: end - 2})()
+	wantCode(t, "a subscription to the last two events", err, codes.InvalidArgument)
 }
 
 func TestCronosStartOffsetLeavesSkippedEventsToOtherMembers(t *testing.T) {
