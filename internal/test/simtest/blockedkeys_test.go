@@ -27,19 +27,19 @@ func (m *member) exhausts(d *wire.Delivery) bool {
 	h := fnv.New32a()
 	_, _ = h.Write([]byte(d.Event.MessageID + " exhausts"))
 	mayBlock := m.w.blocksKeys() && m.group == orderedGroup && len(d.Event.OrderingKey) > 0
-	return mayBlock && !d.Replayed && h.Sum32()%4 != 0 && m.w.canBlockKeys(d.Partition)
+	return mayBlock && !d.Replayed && h.Sum32()%4 != 0 && m.w.hasLevel(d.Partition, timeline.BlockedKeysLevel)
 }
 
-// canBlockKeys reports whether a partition's range has reached the level for that. Its leader
-// raises it only after a heartbeat has told that node the cluster's level.
-func (w *World) canBlockKeys(id base.PartitionID) bool {
+// hasLevel reports whether a partition's range has reached a feature level. Its leader raises
+// that only after a heartbeat has told that node the cluster's level.
+func (w *World) hasLevel(id base.PartitionID, level uint32) bool {
 	owner := w.owner(keys.Partition(id))
 	return slices.ContainsFunc(w.nodes, func(n *node) bool {
 		if !n.up {
 			return false
 		}
 		v := n.store.Replica(owner.Range)
-		return v != nil && v.Level >= timeline.BlockedKeysLevel
+		return v != nil && v.Level >= level
 	})
 }
 

@@ -64,6 +64,10 @@ func (c *tenants) next() {
 	if w.load.stopping {
 		return
 	}
+	if !w.hasLevel(c.partition, timeline.KeyedIDLevel) { // The model has the rules of that level.
+		c.over(nil)
+		return
+	}
 	c.busy = true
 	key := pick(w.rng, "", "ann", "bob")
 	job := &tenantJob{task: pick(w.rng, "invoice", "invoice", "receipt"), seed: pick(w.rng, "", "step", "row")}
