@@ -162,7 +162,8 @@ func (s *Set) checkPair(chain []*x509.Certificate, path string, now time.Time) (
 	if err := checkValidity(chain[0], path, now); err != nil {
 		return err
 	}
-	if s.NotAfter, err = s.validUntil(chain, now); err != nil {
+	s.NotAfter, err = s.validUntil(chain, now)
+	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "the certificate in %s was not issued by any CA in %s",
 			path, authorityFile).
 			WithRemedy(

@@ -135,7 +135,8 @@ func (s *eventServer) receiveAcks(ctx context.Context, client cronosdb.EventServ
 		admission.NoteProgress(ctx, time.Now())
 		a := &ack{}
 		a.response.CommittedOffset = noCheckpoint
-		if a.deliveryID, err = parseDeliveryID(r.DeliveryId); err == nil {
+		a.deliveryID, err = parseDeliveryID(r.DeliveryId)
+		if err == nil {
 			err = s.opts.Authorizer.Authorize(ctx, cronosdb.EventService_Ack_FullMethodName,
 				auth.Always(rbac.OnTopic(rbac.Subscribe, a.topic)), nil)
 		}

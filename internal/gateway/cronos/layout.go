@@ -65,7 +65,8 @@ func (s *Server) layout(ctx context.Context) (l layout, err error) {
 		case <-time.After(heartbeatWait / 100):
 		}
 	}
-	if l.topics, err = s.events.Topics(ctx); err != nil {
+	l.topics, err = s.events.Topics(ctx)
+	if err != nil {
 		return l, err
 	}
 	c.mu.Lock()

@@ -112,8 +112,11 @@ func (s *eventServer) replay(
 		}
 		if ms, ok := timeOfOffset(r.StartOffset); ok {
 			stored.FromMS = ms
-		} else if stored.FromSeq = uint64(max(r.StartOffset, 0)); r.Count > 0 {
-			stored.ToSeq = stored.FromSeq + uint64(r.Count)
+		} else {
+			stored.FromSeq = uint64(max(r.StartOffset, 0))
+			if r.Count > 0 {
+				stored.ToSeq = stored.FromSeq + uint64(r.Count)
+			}
 		}
 		return s.events.ReplayStored(ctx, r.Topic, stored, send)
 	}

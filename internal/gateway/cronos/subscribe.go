@@ -135,13 +135,15 @@ func (s *eventServer) subscribe(
 	sub.unconstrained = isUnconstrained(&group.Policy)
 	// A missed deadline fails all events of a message, so each needs a further attempt on its own.
 	sub.packs = topic.settings.batches && group.Policy.MaxAttempts > 1
-	if sub.skip, err = s.newSkip(ctx, topic.Name, partitions, r.StartOffset, &group, created); err != nil {
+	sub.skip, err = s.newSkip(ctx, topic.Name, partitions, r.StartOffset, &group, created)
+	if err != nil {
 		return nil, err
 	}
 	scope := subscription.Scope{
 		Partitions: partitions, Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow),
 	}
-	if sub.Subscription, err = s.events.Join(ctx, topic.Topic, group, scope); err != nil {
+	sub.Subscription, err = s.events.Join(ctx, topic.Topic, group, scope)
+	if err != nil {
 		return nil, err
 	}
 	if !created {

@@ -27,7 +27,8 @@ func (s *Server) viewTopic(ctx context.Context, name string) (v topicView, err e
 	if err := catalogue.CheckName("topic", name); err != nil {
 		return v, err
 	}
-	if v.settings, err = s.readSettings(ctx); err != nil {
+	v.settings, err = s.readSettings(ctx)
+	if err != nil {
 		return v, err
 	}
 	v.Topic, err = s.events.Topic(ctx, name)
