@@ -1766,7 +1766,12 @@ type NewEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's payload, which can be arbitrary bytes.
 	Payload []byte `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
-	// The event's headers, which are delivered together with the payload.
+	// The event's headers, which are delivered together with the payload. Two of them instruct the
+	// cluster. Each takes a positive decimal number, and needs feature level 10:
+	//
+	//   - "almanac-attempts" takes the place of GroupPolicy.max_attempts, up to 1,000,000.
+	//   - "almanac-expires-ms" is how long after its due time an attempt may still start. A group
+	//     that reaches the event later ends it as expired, unless the job has stored a step.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The deduplication key; empty means none. Publishing an event reserves its message ID for its
 	// ordering key. While the ID is reserved, publishing another event with that ID and key has no
@@ -3476,7 +3481,10 @@ type Delivery struct {
 	// Number of earlier deliveries that ended without an answer, because their member went away or
 	// missed the ack deadline. From 2, the event may be crashing its workers, so a process should run
 	// only one such event at a time.
-	Unanswered    uint32 `protobuf:"varint,13,opt,name=unanswered,proto3" json:"unanswered,omitempty"`
+	Unanswered uint32 `protobuf:"varint,13,opt,name=unanswered,proto3" json:"unanswered,omitempty"`
+	// If this is not 0, the event expires so many milliseconds after it was sent. A client that has
+	// buffered it for longer should snooze it without a delay, instead of starting it.
+	ExpiresInMs   int64 `protobuf:"varint,14,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3598,6 +3606,13 @@ func (x *Delivery) GetId() string {
 func (x *Delivery) GetUnanswered() uint32 {
 	if x != nil {
 		return x.Unanswered
+	}
+	return 0
+}
+
+func (x *Delivery) GetExpiresInMs() int64 {
+	if x != nil {
+		return x.ExpiresInMs
 	}
 	return 0
 }
@@ -6181,7 +6196,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"Deliveries\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\x12\x18\n" +
-	"\alimited\x18\x02 \x01(\bR\alimited\"\xa7\x03\n" +
+	"\alimited\x18\x02 \x01(\bR\alimited\"\xcb\x03\n" +
 	"\bDelivery\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12\x1d\n" +
@@ -6202,7 +6217,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x02id\x18\f \x01(\tR\x02id\x12\x1e\n" +
 	"\n" +
 	"unanswered\x18\r \x01(\rR\n" +
-	"unanswered\"\xbf\x01\n" +
+	"unanswered\x12\"\n" +
+	"\rexpires_in_ms\x18\x0e \x01(\x03R\vexpiresInMs\"\xbf\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +

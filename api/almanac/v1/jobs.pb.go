@@ -46,6 +46,8 @@ const (
 	// The job has succeeded, and has a record. This state can only be listed, only alone, and always
 	// with the newest job first.
 	JobState_JOB_STATE_SUCCEEDED JobState = 8
+	// The job has expired. It is listed like JOB_STATE_SUCCEEDED.
+	JobState_JOB_STATE_EXPIRED JobState = 9
 )
 
 // Enum value maps for JobState.
@@ -60,6 +62,7 @@ var (
 		6: "JOB_STATE_BACKOFF",
 		7: "JOB_STATE_SNOOZED",
 		8: "JOB_STATE_SUCCEEDED",
+		9: "JOB_STATE_EXPIRED",
 	}
 	JobState_value = map[string]int32{
 		"JOB_STATE_UNSPECIFIED": 0,
@@ -71,6 +74,7 @@ var (
 		"JOB_STATE_BACKOFF":     6,
 		"JOB_STATE_SNOOZED":     7,
 		"JOB_STATE_SUCCEEDED":   8,
+		"JOB_STATE_EXPIRED":     9,
 	}
 )
 
@@ -347,7 +351,7 @@ type Job struct {
 	FailedMs int64 `protobuf:"varint,12,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
 	// The job is a started workflow that was asked to cancel.
 	Cancelling bool `protobuf:"varint,13,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
-	// For a succeeded job: when it ended.
+	// For a succeeded or expired job: when it ended.
 	EndedMs int64 `protobuf:"varint,14,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
 	// For a dead job: its DeadLetter.blocks_key.
 	BlocksKey     bool `protobuf:"varint,15,opt,name=blocks_key,json=blocksKey,proto3" json:"blocks_key,omitempty"`
@@ -922,6 +926,161 @@ func (x *JobsCountResponse) GetSnoozed() uint64 {
 	return 0
 }
 
+// JobsStatsRequest asks for the statistics of a group.
+type JobsStatsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of the group.
+	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsStatsRequest) Reset() {
+	*x = JobsStatsRequest{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsStatsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsStatsRequest) ProtoMessage() {}
+
+func (x *JobsStatsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsStatsRequest.ProtoReflect.Descriptor instead.
+func (*JobsStatsRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *JobsStatsRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *JobsStatsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+// JobsStatsResponse counts each job under its JobState, and states the group's limits.
+type JobsStatsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of jobs that are not due yet.
+	Pending uint64 `protobuf:"varint,1,opt,name=pending,proto3" json:"pending,omitempty"`
+	// The number of jobs that wait only for a member, a limit, a pause or their key.
+	Ready uint64 `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`
+	// The number of jobs that members are processing.
+	Running uint64 `protobuf:"varint,3,opt,name=running,proto3" json:"running,omitempty"`
+	// The number of jobs that are in backoff or snoozed.
+	Delayed uint64 `protobuf:"varint,4,opt,name=delayed,proto3" json:"delayed,omitempty"`
+	// The number of dead jobs.
+	Dead uint64 `protobuf:"varint,5,opt,name=dead,proto3" json:"dead,omitempty"`
+	// For how many milliseconds the oldest ready job has been ready; 0 if there is none.
+	OldestReadyMs int64 `protobuf:"varint,6,opt,name=oldest_ready_ms,json=oldestReadyMs,proto3" json:"oldest_ready_ms,omitempty"`
+	// The group's policy, with its limits and whether it is paused; absent if the group is missing.
+	Policy        *GroupPolicy `protobuf:"bytes,7,opt,name=policy,proto3" json:"policy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsStatsResponse) Reset() {
+	*x = JobsStatsResponse{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsStatsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsStatsResponse) ProtoMessage() {}
+
+func (x *JobsStatsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsStatsResponse.ProtoReflect.Descriptor instead.
+func (*JobsStatsResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *JobsStatsResponse) GetPending() uint64 {
+	if x != nil {
+		return x.Pending
+	}
+	return 0
+}
+
+func (x *JobsStatsResponse) GetReady() uint64 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *JobsStatsResponse) GetRunning() uint64 {
+	if x != nil {
+		return x.Running
+	}
+	return 0
+}
+
+func (x *JobsStatsResponse) GetDelayed() uint64 {
+	if x != nil {
+		return x.Delayed
+	}
+	return 0
+}
+
+func (x *JobsStatsResponse) GetDead() uint64 {
+	if x != nil {
+		return x.Dead
+	}
+	return 0
+}
+
+func (x *JobsStatsResponse) GetOldestReadyMs() int64 {
+	if x != nil {
+		return x.OldestReadyMs
+	}
+	return 0
+}
+
+func (x *JobsStatsResponse) GetPolicy() *GroupPolicy {
+	if x != nil {
+		return x.Policy
+	}
+	return nil
+}
+
 // JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
 type JobErrorGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -939,7 +1098,7 @@ type JobErrorGroup struct {
 
 func (x *JobErrorGroup) Reset() {
 	*x = JobErrorGroup{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[8]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1110,7 @@ func (x *JobErrorGroup) String() string {
 func (*JobErrorGroup) ProtoMessage() {}
 
 func (x *JobErrorGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[8]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1123,7 @@ func (x *JobErrorGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobErrorGroup.ProtoReflect.Descriptor instead.
 func (*JobErrorGroup) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *JobErrorGroup) GetPattern() string {
@@ -1022,7 +1181,7 @@ type JobsChangeRequest struct {
 
 func (x *JobsChangeRequest) Reset() {
 	*x = JobsChangeRequest{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[9]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1034,7 +1193,7 @@ func (x *JobsChangeRequest) String() string {
 func (*JobsChangeRequest) ProtoMessage() {}
 
 func (x *JobsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[9]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1047,7 +1206,7 @@ func (x *JobsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsChangeRequest.ProtoReflect.Descriptor instead.
 func (*JobsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *JobsChangeRequest) GetTopic() string {
@@ -1135,7 +1294,7 @@ type JobRewind struct {
 
 func (x *JobRewind) Reset() {
 	*x = JobRewind{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1147,7 +1306,7 @@ func (x *JobRewind) String() string {
 func (*JobRewind) ProtoMessage() {}
 
 func (x *JobRewind) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1160,7 +1319,7 @@ func (x *JobRewind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRewind.ProtoReflect.Descriptor instead.
 func (*JobRewind) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *JobRewind) GetFromStep() string {
@@ -1216,7 +1375,7 @@ type JobsChangeResponse struct {
 
 func (x *JobsChangeResponse) Reset() {
 	*x = JobsChangeResponse{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1228,7 +1387,7 @@ func (x *JobsChangeResponse) String() string {
 func (*JobsChangeResponse) ProtoMessage() {}
 
 func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1241,7 +1400,7 @@ func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsChangeResponse.ProtoReflect.Descriptor instead.
 func (*JobsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *JobsChangeResponse) GetChanged() uint64 {
@@ -1309,7 +1468,7 @@ type DiscardedTimer struct {
 
 func (x *DiscardedTimer) Reset() {
 	*x = DiscardedTimer{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1321,7 +1480,7 @@ func (x *DiscardedTimer) String() string {
 func (*DiscardedTimer) ProtoMessage() {}
 
 func (x *DiscardedTimer) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1334,7 +1493,7 @@ func (x *DiscardedTimer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardedTimer.ProtoReflect.Descriptor instead.
 func (*DiscardedTimer) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscardedTimer) GetCall() string {
@@ -1382,7 +1541,7 @@ type JobsLeft struct {
 
 func (x *JobsLeft) Reset() {
 	*x = JobsLeft{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1553,7 @@ func (x *JobsLeft) String() string {
 func (*JobsLeft) ProtoMessage() {}
 
 func (x *JobsLeft) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1566,7 @@ func (x *JobsLeft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsLeft.ProtoReflect.Descriptor instead.
 func (*JobsLeft) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *JobsLeft) GetReason() string {
@@ -1436,7 +1595,7 @@ var File_almanac_v1_jobs_proto protoreflect.FileDescriptor
 const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\x15almanac/v1/jobs.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\"\xa8\x05\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x17almanac/v1/policy.proto\"\xa8\x05\n" +
 	"\vJobSelector\x12,\n" +
 	"\x06states\x18\x01 \x03(\x0e2\x14.almanac.v1.JobStateR\x06states\x12 \n" +
 	"\tid_prefix\x18\x02 \x01(\tH\x00R\bidPrefix\x88\x01\x01\x12&\n" +
@@ -1518,7 +1677,18 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x121\n" +
 	"\x06errors\x18\x02 \x03(\v2\x19.almanac.v1.JobErrorGroupR\x06errors\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\fR\x05token\x12\x18\n" +
-	"\asnoozed\x18\x04 \x01(\x04R\asnoozed\"\x7f\n" +
+	"\asnoozed\x18\x04 \x01(\x04R\asnoozed\">\n" +
+	"\x10JobsStatsRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xe4\x01\n" +
+	"\x11JobsStatsResponse\x12\x18\n" +
+	"\apending\x18\x01 \x01(\x04R\apending\x12\x14\n" +
+	"\x05ready\x18\x02 \x01(\x04R\x05ready\x12\x18\n" +
+	"\arunning\x18\x03 \x01(\x04R\arunning\x12\x18\n" +
+	"\adelayed\x18\x04 \x01(\x04R\adelayed\x12\x12\n" +
+	"\x04dead\x18\x05 \x01(\x04R\x04dead\x12&\n" +
+	"\x0foldest_ready_ms\x18\x06 \x01(\x03R\roldestReadyMs\x12/\n" +
+	"\x06policy\x18\a \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\"\x7f\n" +
 	"\rJobErrorGroup\x12\x18\n" +
 	"\apattern\x18\x01 \x01(\tR\apattern\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
@@ -1559,7 +1729,7 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\bJobsLeft\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x14\n" +
-	"\x05calls\x18\x03 \x03(\tR\x05calls*\xdb\x01\n" +
+	"\x05calls\x18\x03 \x03(\tR\x05calls*\xf2\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11JOB_STATE_RUNNING\x10\x01\x12\x16\n" +
@@ -1569,17 +1739,19 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x0fJOB_STATE_READY\x10\x05\x12\x15\n" +
 	"\x11JOB_STATE_BACKOFF\x10\x06\x12\x15\n" +
 	"\x11JOB_STATE_SNOOZED\x10\a\x12\x17\n" +
-	"\x13JOB_STATE_SUCCEEDED\x10\b*j\n" +
+	"\x13JOB_STATE_SUCCEEDED\x10\b\x12\x15\n" +
+	"\x11JOB_STATE_EXPIRED\x10\t*j\n" +
 	"\tJobAction\x12\x1a\n" +
 	"\x16JOB_ACTION_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10JOB_ACTION_RETRY\x10\x01\x12\x15\n" +
 	"\x11JOB_ACTION_CANCEL\x10\x02\x12\x14\n" +
-	"\x10JOB_ACTION_PURGE\x10\x032\x9e\x02\n" +
+	"\x10JOB_ACTION_PURGE\x10\x032\xe4\x02\n" +
 	"\x04Jobs\x12A\n" +
 	"\x04List\x12\x1b.almanac.v1.JobsListRequest\x1a\x1c.almanac.v1.JobsListResponse\x12D\n" +
 	"\x05Retry\x12\x1c.almanac.v1.JobsRetryRequest\x1a\x1d.almanac.v1.JobsRetryResponse\x12D\n" +
 	"\x05Count\x12\x1c.almanac.v1.JobsCountRequest\x1a\x1d.almanac.v1.JobsCountResponse\x12G\n" +
-	"\x06Change\x12\x1d.almanac.v1.JobsChangeRequest\x1a\x1e.almanac.v1.JobsChangeResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\x06Change\x12\x1d.almanac.v1.JobsChangeRequest\x1a\x1e.almanac.v1.JobsChangeResponse\x12D\n" +
+	"\x05Stats\x12\x1c.almanac.v1.JobsStatsRequest\x1a\x1d.almanac.v1.JobsStatsResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_jobs_proto_rawDescOnce sync.Once
@@ -1594,7 +1766,7 @@ func file_almanac_v1_jobs_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_jobs_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_almanac_v1_jobs_proto_goTypes = []any{
 	(JobState)(0),              // 0: almanac.v1.JobState
 	(JobAction)(0),             // 1: almanac.v1.JobAction
@@ -1606,46 +1778,52 @@ var file_almanac_v1_jobs_proto_goTypes = []any{
 	(*JobsRetryResponse)(nil),  // 7: almanac.v1.JobsRetryResponse
 	(*JobsCountRequest)(nil),   // 8: almanac.v1.JobsCountRequest
 	(*JobsCountResponse)(nil),  // 9: almanac.v1.JobsCountResponse
-	(*JobErrorGroup)(nil),      // 10: almanac.v1.JobErrorGroup
-	(*JobsChangeRequest)(nil),  // 11: almanac.v1.JobsChangeRequest
-	(*JobRewind)(nil),          // 12: almanac.v1.JobRewind
-	(*JobsChangeResponse)(nil), // 13: almanac.v1.JobsChangeResponse
-	(*DiscardedTimer)(nil),     // 14: almanac.v1.DiscardedTimer
-	(*JobsLeft)(nil),           // 15: almanac.v1.JobsLeft
-	(*Header)(nil),             // 16: almanac.v1.Header
-	(*StoredEvent)(nil),        // 17: almanac.v1.StoredEvent
-	(*EventRef)(nil),           // 18: almanac.v1.EventRef
+	(*JobsStatsRequest)(nil),   // 10: almanac.v1.JobsStatsRequest
+	(*JobsStatsResponse)(nil),  // 11: almanac.v1.JobsStatsResponse
+	(*JobErrorGroup)(nil),      // 12: almanac.v1.JobErrorGroup
+	(*JobsChangeRequest)(nil),  // 13: almanac.v1.JobsChangeRequest
+	(*JobRewind)(nil),          // 14: almanac.v1.JobRewind
+	(*JobsChangeResponse)(nil), // 15: almanac.v1.JobsChangeResponse
+	(*DiscardedTimer)(nil),     // 16: almanac.v1.DiscardedTimer
+	(*JobsLeft)(nil),           // 17: almanac.v1.JobsLeft
+	(*Header)(nil),             // 18: almanac.v1.Header
+	(*StoredEvent)(nil),        // 19: almanac.v1.StoredEvent
+	(*EventRef)(nil),           // 20: almanac.v1.EventRef
+	(*GroupPolicy)(nil),        // 21: almanac.v1.GroupPolicy
 }
 var file_almanac_v1_jobs_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.JobSelector.states:type_name -> almanac.v1.JobState
-	16, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
-	17, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
+	18, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
+	19, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
 	0,  // 3: almanac.v1.Job.state:type_name -> almanac.v1.JobState
 	0,  // 4: almanac.v1.JobsListRequest.state:type_name -> almanac.v1.JobState
 	2,  // 5: almanac.v1.JobsListRequest.selector:type_name -> almanac.v1.JobSelector
 	3,  // 6: almanac.v1.JobsListResponse.jobs:type_name -> almanac.v1.Job
-	18, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
+	20, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
 	2,  // 8: almanac.v1.JobsCountRequest.selector:type_name -> almanac.v1.JobSelector
-	10, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
-	2,  // 10: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
-	1,  // 11: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
-	12, // 12: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
-	18, // 13: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
-	15, // 14: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
-	14, // 15: almanac.v1.JobsChangeResponse.timers:type_name -> almanac.v1.DiscardedTimer
-	4,  // 16: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
-	6,  // 17: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
-	8,  // 18: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
-	11, // 19: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
-	5,  // 20: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
-	7,  // 21: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
-	9,  // 22: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
-	13, // 23: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
-	20, // [20:24] is the sub-list for method output_type
-	16, // [16:20] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	12, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
+	21, // 10: almanac.v1.JobsStatsResponse.policy:type_name -> almanac.v1.GroupPolicy
+	2,  // 11: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
+	1,  // 12: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
+	14, // 13: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
+	20, // 14: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
+	17, // 15: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
+	16, // 16: almanac.v1.JobsChangeResponse.timers:type_name -> almanac.v1.DiscardedTimer
+	4,  // 17: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
+	6,  // 18: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
+	8,  // 19: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
+	13, // 20: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
+	10, // 21: almanac.v1.Jobs.Stats:input_type -> almanac.v1.JobsStatsRequest
+	5,  // 22: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
+	7,  // 23: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
+	9,  // 24: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
+	15, // 25: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
+	11, // 26: almanac.v1.Jobs.Stats:output_type -> almanac.v1.JobsStatsResponse
+	22, // [22:27] is the sub-list for method output_type
+	17, // [17:22] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_jobs_proto_init() }
@@ -1655,6 +1833,7 @@ func file_almanac_v1_jobs_proto_init() {
 	}
 	file_almanac_v1_events_proto_init()
 	file_almanac_v1_level_proto_init()
+	file_almanac_v1_policy_proto_init()
 	file_almanac_v1_jobs_proto_msgTypes[0].OneofWrappers = []any{}
 	file_almanac_v1_jobs_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
@@ -1663,7 +1842,7 @@ func file_almanac_v1_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_jobs_proto_rawDesc), len(file_almanac_v1_jobs_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,6 +23,7 @@ const (
 	Jobs_Retry_FullMethodName  = "/almanac.v1.Jobs/Retry"
 	Jobs_Count_FullMethodName  = "/almanac.v1.Jobs/Count"
 	Jobs_Change_FullMethodName = "/almanac.v1.Jobs/Change"
+	Jobs_Stats_FullMethodName  = "/almanac.v1.Jobs/Stats"
 )
 
 // JobsClient is the client API for Jobs service.
@@ -47,6 +48,9 @@ type JobsClient interface {
 	// response's token, and add up the results. It ignores events that are published after the first
 	// call. A retry or a purge also ignores jobs that die after it. A failed call is safe to repeat.
 	Change(ctx context.Context, in *JobsChangeRequest, opts ...grpc.CallOption) (*JobsChangeResponse, error)
+	// Stats counts a group's unfinished and dead jobs by state, cheaply enough for an autoscaler. A
+	// missing group counts as one that starts at the earliest event.
+	Stats(ctx context.Context, in *JobsStatsRequest, opts ...grpc.CallOption) (*JobsStatsResponse, error)
 }
 
 type jobsClient struct {
@@ -97,6 +101,16 @@ func (c *jobsClient) Change(ctx context.Context, in *JobsChangeRequest, opts ...
 	return out, nil
 }
 
+func (c *jobsClient) Stats(ctx context.Context, in *JobsStatsRequest, opts ...grpc.CallOption) (*JobsStatsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(JobsStatsResponse)
+	err := c.cc.Invoke(ctx, Jobs_Stats_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // JobsServer is the server API for Jobs service.
 // All implementations must embed UnimplementedJobsServer
 // for forward compatibility.
@@ -119,6 +133,9 @@ type JobsServer interface {
 	// response's token, and add up the results. It ignores events that are published after the first
 	// call. A retry or a purge also ignores jobs that die after it. A failed call is safe to repeat.
 	Change(context.Context, *JobsChangeRequest) (*JobsChangeResponse, error)
+	// Stats counts a group's unfinished and dead jobs by state, cheaply enough for an autoscaler. A
+	// missing group counts as one that starts at the earliest event.
+	Stats(context.Context, *JobsStatsRequest) (*JobsStatsResponse, error)
 	mustEmbedUnimplementedJobsServer()
 }
 
@@ -140,6 +157,9 @@ func (UnimplementedJobsServer) Count(context.Context, *JobsCountRequest) (*JobsC
 }
 func (UnimplementedJobsServer) Change(context.Context, *JobsChangeRequest) (*JobsChangeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
+}
+func (UnimplementedJobsServer) Stats(context.Context, *JobsStatsRequest) (*JobsStatsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Stats not implemented")
 }
 func (UnimplementedJobsServer) mustEmbedUnimplementedJobsServer() {}
 func (UnimplementedJobsServer) testEmbeddedByValue()              {}
@@ -234,6 +254,24 @@ func _Jobs_Change_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Jobs_Stats_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(JobsStatsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Stats(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Stats_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Stats(ctx, req.(*JobsStatsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Jobs_ServiceDesc is the grpc.ServiceDesc for Jobs service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -256,6 +294,10 @@ var Jobs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Change",
 			Handler:    _Jobs_Change_Handler,
+		},
+		{
+			MethodName: "Stats",
+			Handler:    _Jobs_Stats_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

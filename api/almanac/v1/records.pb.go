@@ -261,6 +261,172 @@ func (JobStatus) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
 }
 
+// AttemptOutcome is how an attempt ended.
+type AttemptOutcome int32
+
+const (
+	// Not used.
+	AttemptOutcome_ATTEMPT_OUTCOME_UNSPECIFIED AttemptOutcome = 0
+	// The attempt has not ended.
+	AttemptOutcome_ATTEMPT_OUTCOME_RUNNING AttemptOutcome = 1
+	// The worker has finished the job.
+	AttemptOutcome_ATTEMPT_OUTCOME_SUCCEEDED AttemptOutcome = 2
+	// The worker has reported a failure.
+	AttemptOutcome_ATTEMPT_OUTCOME_FAILED AttemptOutcome = 3
+	// The ack deadline has passed without an answer, as after the crash of a worker that polls.
+	AttemptOutcome_ATTEMPT_OUTCOME_MISSED_DEADLINE AttemptOutcome = 4
+	// The worker's stream has broken without an answer, as after a crash.
+	AttemptOutcome_ATTEMPT_OUTCOME_LOST AttemptOutcome = 5
+	// The worker has postponed the job, or the job has begun to sleep or wait.
+	AttemptOutcome_ATTEMPT_OUTCOME_SNOOZED AttemptOutcome = 6
+	// The job was cancelled.
+	AttemptOutcome_ATTEMPT_OUTCOME_CANCELLED AttemptOutcome = 7
+)
+
+// Enum value maps for AttemptOutcome.
+var (
+	AttemptOutcome_name = map[int32]string{
+		0: "ATTEMPT_OUTCOME_UNSPECIFIED",
+		1: "ATTEMPT_OUTCOME_RUNNING",
+		2: "ATTEMPT_OUTCOME_SUCCEEDED",
+		3: "ATTEMPT_OUTCOME_FAILED",
+		4: "ATTEMPT_OUTCOME_MISSED_DEADLINE",
+		5: "ATTEMPT_OUTCOME_LOST",
+		6: "ATTEMPT_OUTCOME_SNOOZED",
+		7: "ATTEMPT_OUTCOME_CANCELLED",
+	}
+	AttemptOutcome_value = map[string]int32{
+		"ATTEMPT_OUTCOME_UNSPECIFIED":     0,
+		"ATTEMPT_OUTCOME_RUNNING":         1,
+		"ATTEMPT_OUTCOME_SUCCEEDED":       2,
+		"ATTEMPT_OUTCOME_FAILED":          3,
+		"ATTEMPT_OUTCOME_MISSED_DEADLINE": 4,
+		"ATTEMPT_OUTCOME_LOST":            5,
+		"ATTEMPT_OUTCOME_SNOOZED":         6,
+		"ATTEMPT_OUTCOME_CANCELLED":       7,
+	}
+)
+
+func (x AttemptOutcome) Enum() *AttemptOutcome {
+	p := new(AttemptOutcome)
+	*p = x
+	return p
+}
+
+func (x AttemptOutcome) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (AttemptOutcome) Descriptor() protoreflect.EnumDescriptor {
+	return file_almanac_v1_records_proto_enumTypes[3].Descriptor()
+}
+
+func (AttemptOutcome) Type() protoreflect.EnumType {
+	return &file_almanac_v1_records_proto_enumTypes[3]
+}
+
+func (x AttemptOutcome) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use AttemptOutcome.Descriptor instead.
+func (AttemptOutcome) EnumDescriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
+}
+
+// WaitReason says why an unfinished job is not running. If several reasons apply, it is the first.
+type WaitReason int32
+
+const (
+	// The job is running or has ended, or the reason is unknown.
+	WaitReason_WAIT_REASON_UNSPECIFIED WaitReason = 0
+	// The job is not due yet; see JobRecord.next_ms.
+	WaitReason_WAIT_REASON_DUE_TIME WaitReason = 1
+	// The job has failed, and the time of its next attempt has not come.
+	WaitReason_WAIT_REASON_BACKOFF WaitReason = 2
+	// The job sleeps, waits for a signal or for children, or was snoozed.
+	WaitReason_WAIT_REASON_SNOOZE WaitReason = 3
+	// The group is paused.
+	WaitReason_WAIT_REASON_PAUSE WaitReason = 4
+	// A dead job blocks the job's ordering key.
+	WaitReason_WAIT_REASON_DEAD_KEY WaitReason = 5
+	// No member is connected.
+	WaitReason_WAIT_REASON_NO_WORKER WaitReason = 6
+	// Other jobs with the same ordering key come first, or use up GroupPolicy.key_in_flight.
+	WaitReason_WAIT_REASON_KEY WaitReason = 7
+	// An earlier job with the same message ID is still running.
+	WaitReason_WAIT_REASON_SAME_ID WaitReason = 8
+	// The group has reached GroupPolicy.rate_events.
+	WaitReason_WAIT_REASON_RATE_LIMIT WaitReason = 9
+	// The group has reached GroupPolicy.max_in_flight.
+	WaitReason_WAIT_REASON_CONCURRENCY_LIMIT WaitReason = 10
+	// The group's window or retry list is full, or the node lacks memory; see GroupState.
+	WaitReason_WAIT_REASON_CAPACITY WaitReason = 11
+	// The members are busy with other jobs.
+	WaitReason_WAIT_REASON_BUSY_WORKERS WaitReason = 12
+)
+
+// Enum value maps for WaitReason.
+var (
+	WaitReason_name = map[int32]string{
+		0:  "WAIT_REASON_UNSPECIFIED",
+		1:  "WAIT_REASON_DUE_TIME",
+		2:  "WAIT_REASON_BACKOFF",
+		3:  "WAIT_REASON_SNOOZE",
+		4:  "WAIT_REASON_PAUSE",
+		5:  "WAIT_REASON_DEAD_KEY",
+		6:  "WAIT_REASON_NO_WORKER",
+		7:  "WAIT_REASON_KEY",
+		8:  "WAIT_REASON_SAME_ID",
+		9:  "WAIT_REASON_RATE_LIMIT",
+		10: "WAIT_REASON_CONCURRENCY_LIMIT",
+		11: "WAIT_REASON_CAPACITY",
+		12: "WAIT_REASON_BUSY_WORKERS",
+	}
+	WaitReason_value = map[string]int32{
+		"WAIT_REASON_UNSPECIFIED":       0,
+		"WAIT_REASON_DUE_TIME":          1,
+		"WAIT_REASON_BACKOFF":           2,
+		"WAIT_REASON_SNOOZE":            3,
+		"WAIT_REASON_PAUSE":             4,
+		"WAIT_REASON_DEAD_KEY":          5,
+		"WAIT_REASON_NO_WORKER":         6,
+		"WAIT_REASON_KEY":               7,
+		"WAIT_REASON_SAME_ID":           8,
+		"WAIT_REASON_RATE_LIMIT":        9,
+		"WAIT_REASON_CONCURRENCY_LIMIT": 10,
+		"WAIT_REASON_CAPACITY":          11,
+		"WAIT_REASON_BUSY_WORKERS":      12,
+	}
+)
+
+func (x WaitReason) Enum() *WaitReason {
+	p := new(WaitReason)
+	*p = x
+	return p
+}
+
+func (x WaitReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (WaitReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_almanac_v1_records_proto_enumTypes[4].Descriptor()
+}
+
+func (WaitReason) Type() protoreflect.EnumType {
+	return &file_almanac_v1_records_proto_enumTypes[4]
+}
+
+func (x WaitReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use WaitReason.Descriptor instead.
+func (WaitReason) EnumDescriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
+}
+
 // StepState is the kind and state of a JobStep.
 type StepState int32
 
@@ -314,11 +480,11 @@ func (x StepState) String() string {
 }
 
 func (StepState) Descriptor() protoreflect.EnumDescriptor {
-	return file_almanac_v1_records_proto_enumTypes[3].Descriptor()
+	return file_almanac_v1_records_proto_enumTypes[5].Descriptor()
 }
 
 func (StepState) Type() protoreflect.EnumType {
-	return &file_almanac_v1_records_proto_enumTypes[3]
+	return &file_almanac_v1_records_proto_enumTypes[5]
 }
 
 func (x StepState) Number() protoreflect.EnumNumber {
@@ -327,7 +493,7 @@ func (x StepState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StepState.Descriptor instead.
 func (StepState) EnumDescriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
 }
 
 // RecordWrite is one change to a job's record. It must set only the fields that its action uses.
@@ -917,7 +1083,14 @@ type JobRecord struct {
 	// The job is a started workflow that was asked to cancel, and has not ended.
 	Cancelling bool `protobuf:"varint,13,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
 	// The number of the event's signals. Only a Load with `summary` sets it.
-	SignalCount   uint32 `protobuf:"varint,14,opt,name=signal_count,json=signalCount,proto3" json:"signal_count,omitempty"`
+	SignalCount uint32 `protobuf:"varint,14,opt,name=signal_count,json=signalCount,proto3" json:"signal_count,omitempty"`
+	// The job's latest ten failed attempts and its last attempt, the oldest first. Only Describe sets
+	// it. Attempts are stored from feature level 10.
+	Attempts []*JobAttempt `protobuf:"bytes,15,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	// Why an unfinished job is not running. Only Describe sets it.
+	WaitsFor WaitReason `protobuf:"varint,16,opt,name=waits_for,json=waitsFor,proto3,enum=almanac.v1.WaitReason" json:"waits_for,omitempty"`
+	// The job has the status JOB_STATUS_CANCELLED because it has expired; see NewEvent.headers.
+	Expired       bool `protobuf:"varint,17,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1050,6 +1223,109 @@ func (x *JobRecord) GetSignalCount() uint32 {
 	return 0
 }
 
+func (x *JobRecord) GetAttempts() []*JobAttempt {
+	if x != nil {
+		return x.Attempts
+	}
+	return nil
+}
+
+func (x *JobRecord) GetWaitsFor() WaitReason {
+	if x != nil {
+		return x.WaitsFor
+	}
+	return WaitReason_WAIT_REASON_UNSPECIFIED
+}
+
+func (x *JobRecord) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
+}
+
+// JobAttempt is one delivery of a job to a worker.
+type JobAttempt struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the job was sent to the worker; 0 if unknown.
+	StartedMs int64 `protobuf:"varint,1,opt,name=started_ms,json=startedMs,proto3" json:"started_ms,omitempty"`
+	// When the attempt ended; 0 while it runs.
+	EndedMs int64 `protobuf:"varint,2,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
+	// The member's name, or else its address; empty if unknown.
+	Worker string `protobuf:"bytes,3,opt,name=worker,proto3" json:"worker,omitempty"`
+	// How the attempt ended.
+	Outcome AttemptOutcome `protobuf:"varint,4,opt,name=outcome,proto3,enum=almanac.v1.AttemptOutcome" json:"outcome,omitempty"`
+	// Why the attempt failed; may be empty.
+	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobAttempt) Reset() {
+	*x = JobAttempt{}
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobAttempt) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobAttempt) ProtoMessage() {}
+
+func (x *JobAttempt) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobAttempt.ProtoReflect.Descriptor instead.
+func (*JobAttempt) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *JobAttempt) GetStartedMs() int64 {
+	if x != nil {
+		return x.StartedMs
+	}
+	return 0
+}
+
+func (x *JobAttempt) GetEndedMs() int64 {
+	if x != nil {
+		return x.EndedMs
+	}
+	return 0
+}
+
+func (x *JobAttempt) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *JobAttempt) GetOutcome() AttemptOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return AttemptOutcome_ATTEMPT_OUTCOME_UNSPECIFIED
+}
+
+func (x *JobAttempt) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 // JobStep is a step, sleep, wait or signal.
 type JobStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1069,7 +1345,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1081,7 +1357,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1094,7 +1370,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *JobStep) GetName() string {
@@ -1149,7 +1425,7 @@ type RecordsLoadRequest struct {
 
 func (x *RecordsLoadRequest) Reset() {
 	*x = RecordsLoadRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1437,7 @@ func (x *RecordsLoadRequest) String() string {
 func (*RecordsLoadRequest) ProtoMessage() {}
 
 func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1450,7 @@ func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadRequest.ProtoReflect.Descriptor instead.
 func (*RecordsLoadRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RecordsLoadRequest) GetTopic() string {
@@ -1217,7 +1493,7 @@ type RecordsLoadResponse struct {
 
 func (x *RecordsLoadResponse) Reset() {
 	*x = RecordsLoadResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1229,7 +1505,7 @@ func (x *RecordsLoadResponse) String() string {
 func (*RecordsLoadResponse) ProtoMessage() {}
 
 func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1242,7 +1518,7 @@ func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadResponse.ProtoReflect.Descriptor instead.
 func (*RecordsLoadResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RecordsLoadResponse) GetRecords() []*JobRecord {
@@ -1272,7 +1548,7 @@ type RecordsAwaitRequest struct {
 
 func (x *RecordsAwaitRequest) Reset() {
 	*x = RecordsAwaitRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1560,7 @@ func (x *RecordsAwaitRequest) String() string {
 func (*RecordsAwaitRequest) ProtoMessage() {}
 
 func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1573,7 @@ func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitRequest.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RecordsAwaitRequest) GetTopic() string {
@@ -1348,7 +1624,7 @@ type RecordsAwaitResponse struct {
 
 func (x *RecordsAwaitResponse) Reset() {
 	*x = RecordsAwaitResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1360,7 +1636,7 @@ func (x *RecordsAwaitResponse) String() string {
 func (*RecordsAwaitResponse) ProtoMessage() {}
 
 func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1373,7 +1649,7 @@ func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitResponse.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RecordsAwaitResponse) GetRecords() []*JobRecord {
@@ -1410,7 +1686,7 @@ type RecordsDescribeRequest struct {
 
 func (x *RecordsDescribeRequest) Reset() {
 	*x = RecordsDescribeRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1698,7 @@ func (x *RecordsDescribeRequest) String() string {
 func (*RecordsDescribeRequest) ProtoMessage() {}
 
 func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1711,7 @@ func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeRequest.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RecordsDescribeRequest) GetTopic() string {
@@ -1486,7 +1762,7 @@ type RecordsDescribeResponse struct {
 
 func (x *RecordsDescribeResponse) Reset() {
 	*x = RecordsDescribeResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1498,7 +1774,7 @@ func (x *RecordsDescribeResponse) String() string {
 func (*RecordsDescribeResponse) ProtoMessage() {}
 
 func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1511,7 +1787,7 @@ func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeResponse.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RecordsDescribeResponse) GetRecord() *JobRecord {
@@ -1554,7 +1830,7 @@ type RecordsSignalRequest struct {
 
 func (x *RecordsSignalRequest) Reset() {
 	*x = RecordsSignalRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[16]
+	mi := &file_almanac_v1_records_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1566,7 +1842,7 @@ func (x *RecordsSignalRequest) String() string {
 func (*RecordsSignalRequest) ProtoMessage() {}
 
 func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[16]
+	mi := &file_almanac_v1_records_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1579,7 +1855,7 @@ func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalRequest.ProtoReflect.Descriptor instead.
 func (*RecordsSignalRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RecordsSignalRequest) GetTopic() string {
@@ -1642,7 +1918,7 @@ type RecordsSignalResponse struct {
 
 func (x *RecordsSignalResponse) Reset() {
 	*x = RecordsSignalResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[17]
+	mi := &file_almanac_v1_records_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1930,7 @@ func (x *RecordsSignalResponse) String() string {
 func (*RecordsSignalResponse) ProtoMessage() {}
 
 func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[17]
+	mi := &file_almanac_v1_records_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1943,7 @@ func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalResponse.ProtoReflect.Descriptor instead.
 func (*RecordsSignalResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{17}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RecordsSignalResponse) GetOutcome() RecordOutcome {
@@ -1727,7 +2003,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\vdelivery_id\x18\x03 \x01(\tR\n" +
 	"deliveryId\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x05 \x01(\fR\x05value\"\xc0\x03\n" +
+	"\x05value\x18\x05 \x01(\fR\x05value\"\xc3\x04\n" +
 	"\tJobRecord\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12-\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x15.almanac.v1.JobStatusR\x06status\x12\x1b\n" +
@@ -1745,8 +2021,19 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"cancelling\x18\r \x01(\bR\n" +
 	"cancelling\x12!\n" +
-	"\fsignal_count\x18\x0e \x01(\rR\vsignalCountB\t\n" +
-	"\a_result\"\x90\x01\n" +
+	"\fsignal_count\x18\x0e \x01(\rR\vsignalCount\x122\n" +
+	"\battempts\x18\x0f \x03(\v2\x16.almanac.v1.JobAttemptR\battempts\x123\n" +
+	"\twaits_for\x18\x10 \x01(\x0e2\x16.almanac.v1.WaitReasonR\bwaitsFor\x12\x18\n" +
+	"\aexpired\x18\x11 \x01(\bR\aexpiredB\t\n" +
+	"\a_result\"\xaa\x01\n" +
+	"\n" +
+	"JobAttempt\x12\x1d\n" +
+	"\n" +
+	"started_ms\x18\x01 \x01(\x03R\tstartedMs\x12\x19\n" +
+	"\bended_ms\x18\x02 \x01(\x03R\aendedMs\x12\x16\n" +
+	"\x06worker\x18\x03 \x01(\tR\x06worker\x124\n" +
+	"\aoutcome\x18\x04 \x01(\x0e2\x1a.almanac.v1.AttemptOutcomeR\aoutcome\x12\x14\n" +
+	"\x05error\x18\x05 \x01(\tR\x05error\"\x90\x01\n" +
 	"\aJobStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.almanac.v1.StepStateR\x05state\x12\x14\n" +
@@ -1824,7 +2111,32 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x14JOB_STATUS_CANCELLED\x10\b\x12\x17\n" +
 	"\x13JOB_STATUS_FINISHED\x10\t\x12\x16\n" +
 	"\x12JOB_STATUS_UNKNOWN\x10\n" +
-	"*\xb7\x01\n" +
+	"*\x84\x02\n" +
+	"\x0eAttemptOutcome\x12\x1f\n" +
+	"\x1bATTEMPT_OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17ATTEMPT_OUTCOME_RUNNING\x10\x01\x12\x1d\n" +
+	"\x19ATTEMPT_OUTCOME_SUCCEEDED\x10\x02\x12\x1a\n" +
+	"\x16ATTEMPT_OUTCOME_FAILED\x10\x03\x12#\n" +
+	"\x1fATTEMPT_OUTCOME_MISSED_DEADLINE\x10\x04\x12\x18\n" +
+	"\x14ATTEMPT_OUTCOME_LOST\x10\x05\x12\x1b\n" +
+	"\x17ATTEMPT_OUTCOME_SNOOZED\x10\x06\x12\x1d\n" +
+	"\x19ATTEMPT_OUTCOME_CANCELLED\x10\a*\xe5\x02\n" +
+	"\n" +
+	"WaitReason\x12\x1b\n" +
+	"\x17WAIT_REASON_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14WAIT_REASON_DUE_TIME\x10\x01\x12\x17\n" +
+	"\x13WAIT_REASON_BACKOFF\x10\x02\x12\x16\n" +
+	"\x12WAIT_REASON_SNOOZE\x10\x03\x12\x15\n" +
+	"\x11WAIT_REASON_PAUSE\x10\x04\x12\x18\n" +
+	"\x14WAIT_REASON_DEAD_KEY\x10\x05\x12\x19\n" +
+	"\x15WAIT_REASON_NO_WORKER\x10\x06\x12\x13\n" +
+	"\x0fWAIT_REASON_KEY\x10\a\x12\x17\n" +
+	"\x13WAIT_REASON_SAME_ID\x10\b\x12\x1a\n" +
+	"\x16WAIT_REASON_RATE_LIMIT\x10\t\x12!\n" +
+	"\x1dWAIT_REASON_CONCURRENCY_LIMIT\x10\n" +
+	"\x12\x18\n" +
+	"\x14WAIT_REASON_CAPACITY\x10\v\x12\x1c\n" +
+	"\x18WAIT_REASON_BUSY_WORKERS\x10\f*\xb7\x01\n" +
 	"\tStepState\x12\x1a\n" +
 	"\x16STEP_STATE_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fSTEP_STATE_DONE\x10\x01\x12\x17\n" +
@@ -1853,75 +2165,81 @@ func file_almanac_v1_records_proto_rawDescGZIP() []byte {
 	return file_almanac_v1_records_proto_rawDescData
 }
 
-var file_almanac_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_almanac_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_almanac_v1_records_proto_goTypes = []any{
 	(RecordAction)(0),               // 0: almanac.v1.RecordAction
 	(RecordOutcome)(0),              // 1: almanac.v1.RecordOutcome
 	(JobStatus)(0),                  // 2: almanac.v1.JobStatus
-	(StepState)(0),                  // 3: almanac.v1.StepState
-	(*RecordWrite)(nil),             // 4: almanac.v1.RecordWrite
-	(*WorkflowFinish)(nil),          // 5: almanac.v1.WorkflowFinish
-	(*WorkflowRestart)(nil),         // 6: almanac.v1.WorkflowRestart
-	(*WorkflowSuspension)(nil),      // 7: almanac.v1.WorkflowSuspension
-	(*RecordsWriteRequest)(nil),     // 8: almanac.v1.RecordsWriteRequest
-	(*RecordsWriteResponse)(nil),    // 9: almanac.v1.RecordsWriteResponse
-	(*RecordWritten)(nil),           // 10: almanac.v1.RecordWritten
-	(*TxnStep)(nil),                 // 11: almanac.v1.TxnStep
-	(*JobRecord)(nil),               // 12: almanac.v1.JobRecord
-	(*JobStep)(nil),                 // 13: almanac.v1.JobStep
-	(*RecordsLoadRequest)(nil),      // 14: almanac.v1.RecordsLoadRequest
-	(*RecordsLoadResponse)(nil),     // 15: almanac.v1.RecordsLoadResponse
-	(*RecordsAwaitRequest)(nil),     // 16: almanac.v1.RecordsAwaitRequest
-	(*RecordsAwaitResponse)(nil),    // 17: almanac.v1.RecordsAwaitResponse
-	(*RecordsDescribeRequest)(nil),  // 18: almanac.v1.RecordsDescribeRequest
-	(*RecordsDescribeResponse)(nil), // 19: almanac.v1.RecordsDescribeResponse
-	(*RecordsSignalRequest)(nil),    // 20: almanac.v1.RecordsSignalRequest
-	(*RecordsSignalResponse)(nil),   // 21: almanac.v1.RecordsSignalResponse
-	(*Error)(nil),                   // 22: almanac.v1.Error
-	(*EventRef)(nil),                // 23: almanac.v1.EventRef
-	(*RequestId)(nil),               // 24: almanac.v1.RequestId
+	(AttemptOutcome)(0),             // 3: almanac.v1.AttemptOutcome
+	(WaitReason)(0),                 // 4: almanac.v1.WaitReason
+	(StepState)(0),                  // 5: almanac.v1.StepState
+	(*RecordWrite)(nil),             // 6: almanac.v1.RecordWrite
+	(*WorkflowFinish)(nil),          // 7: almanac.v1.WorkflowFinish
+	(*WorkflowRestart)(nil),         // 8: almanac.v1.WorkflowRestart
+	(*WorkflowSuspension)(nil),      // 9: almanac.v1.WorkflowSuspension
+	(*RecordsWriteRequest)(nil),     // 10: almanac.v1.RecordsWriteRequest
+	(*RecordsWriteResponse)(nil),    // 11: almanac.v1.RecordsWriteResponse
+	(*RecordWritten)(nil),           // 12: almanac.v1.RecordWritten
+	(*TxnStep)(nil),                 // 13: almanac.v1.TxnStep
+	(*JobRecord)(nil),               // 14: almanac.v1.JobRecord
+	(*JobAttempt)(nil),              // 15: almanac.v1.JobAttempt
+	(*JobStep)(nil),                 // 16: almanac.v1.JobStep
+	(*RecordsLoadRequest)(nil),      // 17: almanac.v1.RecordsLoadRequest
+	(*RecordsLoadResponse)(nil),     // 18: almanac.v1.RecordsLoadResponse
+	(*RecordsAwaitRequest)(nil),     // 19: almanac.v1.RecordsAwaitRequest
+	(*RecordsAwaitResponse)(nil),    // 20: almanac.v1.RecordsAwaitResponse
+	(*RecordsDescribeRequest)(nil),  // 21: almanac.v1.RecordsDescribeRequest
+	(*RecordsDescribeResponse)(nil), // 22: almanac.v1.RecordsDescribeResponse
+	(*RecordsSignalRequest)(nil),    // 23: almanac.v1.RecordsSignalRequest
+	(*RecordsSignalResponse)(nil),   // 24: almanac.v1.RecordsSignalResponse
+	(*Error)(nil),                   // 25: almanac.v1.Error
+	(*EventRef)(nil),                // 26: almanac.v1.EventRef
+	(*RequestId)(nil),               // 27: almanac.v1.RequestId
 }
 var file_almanac_v1_records_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.RecordWrite.action:type_name -> almanac.v1.RecordAction
-	7,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
-	6,  // 2: almanac.v1.RecordWrite.restart:type_name -> almanac.v1.WorkflowRestart
-	5,  // 3: almanac.v1.RecordWrite.finish:type_name -> almanac.v1.WorkflowFinish
-	4,  // 4: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
-	10, // 5: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
+	9,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
+	8,  // 2: almanac.v1.RecordWrite.restart:type_name -> almanac.v1.WorkflowRestart
+	7,  // 3: almanac.v1.RecordWrite.finish:type_name -> almanac.v1.WorkflowFinish
+	6,  // 4: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
+	12, // 5: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
 	1,  // 6: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
-	22, // 7: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
+	25, // 7: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
 	2,  // 8: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
-	13, // 9: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
-	13, // 10: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
-	3,  // 11: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
-	23, // 12: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
-	12, // 13: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
-	23, // 14: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
-	12, // 15: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
-	23, // 16: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
-	12, // 17: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
-	23, // 18: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
-	23, // 19: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
-	24, // 20: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 21: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
-	8,  // 22: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
-	14, // 23: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
-	16, // 24: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
-	16, // 25: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
-	18, // 26: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
-	20, // 27: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
-	9,  // 28: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
-	15, // 29: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
-	17, // 30: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
-	17, // 31: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
-	19, // 32: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
-	21, // 33: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
-	28, // [28:34] is the sub-list for method output_type
-	22, // [22:28] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	16, // 9: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
+	16, // 10: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
+	15, // 11: almanac.v1.JobRecord.attempts:type_name -> almanac.v1.JobAttempt
+	4,  // 12: almanac.v1.JobRecord.waits_for:type_name -> almanac.v1.WaitReason
+	3,  // 13: almanac.v1.JobAttempt.outcome:type_name -> almanac.v1.AttemptOutcome
+	5,  // 14: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
+	26, // 15: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
+	14, // 16: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
+	26, // 17: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
+	14, // 18: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
+	26, // 19: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
+	14, // 20: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
+	26, // 21: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
+	26, // 22: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
+	27, // 23: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 24: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
+	10, // 25: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
+	17, // 26: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
+	19, // 27: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
+	19, // 28: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
+	21, // 29: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
+	23, // 30: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
+	11, // 31: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
+	18, // 32: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
+	20, // 33: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
+	20, // 34: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
+	22, // 35: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
+	24, // 36: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
+	31, // [31:37] is the sub-list for method output_type
+	25, // [25:31] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_records_proto_init() }
@@ -1935,14 +2253,14 @@ func file_almanac_v1_records_proto_init() {
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_records_proto_msgTypes[0].OneofWrappers = []any{}
 	file_almanac_v1_records_proto_msgTypes[8].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[12].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_records_proto_rawDesc), len(file_almanac_v1_records_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   18,
+			NumEnums:      6,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

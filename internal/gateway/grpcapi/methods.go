@@ -82,6 +82,7 @@ var Methods = auth.Methods{
 	almanacv1.Jobs_List_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Jobs_Count_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Jobs_Retry_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_Stats_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
 	// A rewind destroys a part of a history, so the audit log must show who asked for it.
 	almanacv1.Jobs_Change_FullMethodName: {
 		Rule: auth.Needs(changeJobsGrants), Metering: auth.Counted, AuditIf: hasRewound,

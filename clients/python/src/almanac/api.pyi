@@ -719,7 +719,8 @@ class Delivery(Message):
     replayed: b.bool
     id: b.str
     unanswered: b.int
-    def __init__(self, *, partition: b.int | None = ..., position: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., payload: b.bytes | None = ..., attempt: b.int | None = ..., generation: b.int | None = ..., failures: b.int | None = ..., deadline_ms: b.int | None = ..., replayed: b.bool | None = ..., id: b.str | None = ..., unanswered: b.int | None = ...) -> None: ...
+    expires_in_ms: b.int
+    def __init__(self, *, partition: b.int | None = ..., position: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., payload: b.bytes | None = ..., attempt: b.int | None = ..., generation: b.int | None = ..., failures: b.int | None = ..., deadline_ms: b.int | None = ..., replayed: b.bool | None = ..., id: b.str | None = ..., unanswered: b.int | None = ..., expires_in_ms: b.int | None = ...) -> None: ...
 
 class ReceiveRequest(Message):
     topic: b.str
@@ -1701,6 +1702,7 @@ JOB_STATE_READY: Final = 5
 JOB_STATE_BACKOFF: Final = 6
 JOB_STATE_SNOOZED: Final = 7
 JOB_STATE_SUCCEEDED: Final = 8
+JOB_STATE_EXPIRED: Final = 9
 JOB_ACTION_UNSPECIFIED: Final = 0
 JOB_ACTION_RETRY: Final = 1
 JOB_ACTION_CANCEL: Final = 2
@@ -1781,6 +1783,21 @@ class JobsCountResponse(Message):
     snoozed: b.int
     def __init__(self, *, count: b.int | None = ..., errors: Iterable[JobErrorGroup] | None = ..., token: b.bytes | None = ..., snoozed: b.int | None = ...) -> None: ...
 
+class JobsStatsRequest(Message):
+    topic: b.str
+    group: b.str
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ...) -> None: ...
+
+class JobsStatsResponse(Message):
+    pending: b.int
+    ready: b.int
+    running: b.int
+    delayed: b.int
+    dead: b.int
+    oldest_ready_ms: b.int
+    policy: GroupPolicy
+    def __init__(self, *, pending: b.int | None = ..., ready: b.int | None = ..., running: b.int | None = ..., delayed: b.int | None = ..., dead: b.int | None = ..., oldest_ready_ms: b.int | None = ..., policy: GroupPolicy | None = ...) -> None: ...
+
 class JobErrorGroup(Message):
     pattern: b.str
     count: b.int
@@ -1834,6 +1851,7 @@ class Jobs:
     Retry: _Method[JobsRetryRequest, JobsRetryResponse]
     Count: _Method[JobsCountRequest, JobsCountResponse]
     Change: _Method[JobsChangeRequest, JobsChangeResponse]
+    Stats: _Method[JobsStatsRequest, JobsStatsResponse]
 
 # almanac/v1/keyspaces.proto
 
@@ -1963,6 +1981,27 @@ JOB_STATUS_DEAD: Final = 7
 JOB_STATUS_CANCELLED: Final = 8
 JOB_STATUS_FINISHED: Final = 9
 JOB_STATUS_UNKNOWN: Final = 10
+ATTEMPT_OUTCOME_UNSPECIFIED: Final = 0
+ATTEMPT_OUTCOME_RUNNING: Final = 1
+ATTEMPT_OUTCOME_SUCCEEDED: Final = 2
+ATTEMPT_OUTCOME_FAILED: Final = 3
+ATTEMPT_OUTCOME_MISSED_DEADLINE: Final = 4
+ATTEMPT_OUTCOME_LOST: Final = 5
+ATTEMPT_OUTCOME_SNOOZED: Final = 6
+ATTEMPT_OUTCOME_CANCELLED: Final = 7
+WAIT_REASON_UNSPECIFIED: Final = 0
+WAIT_REASON_DUE_TIME: Final = 1
+WAIT_REASON_BACKOFF: Final = 2
+WAIT_REASON_SNOOZE: Final = 3
+WAIT_REASON_PAUSE: Final = 4
+WAIT_REASON_DEAD_KEY: Final = 5
+WAIT_REASON_NO_WORKER: Final = 6
+WAIT_REASON_KEY: Final = 7
+WAIT_REASON_SAME_ID: Final = 8
+WAIT_REASON_RATE_LIMIT: Final = 9
+WAIT_REASON_CONCURRENCY_LIMIT: Final = 10
+WAIT_REASON_CAPACITY: Final = 11
+WAIT_REASON_BUSY_WORKERS: Final = 12
 STEP_STATE_UNSPECIFIED: Final = 0
 STEP_STATE_DONE: Final = 1
 STEP_STATE_SLEEPING: Final = 2
@@ -2038,7 +2077,18 @@ class JobRecord(Message):
     signals: MutableSequence[JobStep]
     cancelling: b.bool
     signal_count: b.int
-    def __init__(self, *, index: b.int | None = ..., status: b.int | None = ..., result: b.bytes | None = ..., progress: b.bytes | None = ..., error: b.str | None = ..., failures: b.int | None = ..., next_ms: b.int | None = ..., ended_ms: b.int | None = ..., now_ms: b.int | None = ..., key: b.str | None = ..., steps: Iterable[JobStep] | None = ..., signals: Iterable[JobStep] | None = ..., cancelling: b.bool | None = ..., signal_count: b.int | None = ...) -> None: ...
+    attempts: MutableSequence[JobAttempt]
+    waits_for: b.int
+    expired: b.bool
+    def __init__(self, *, index: b.int | None = ..., status: b.int | None = ..., result: b.bytes | None = ..., progress: b.bytes | None = ..., error: b.str | None = ..., failures: b.int | None = ..., next_ms: b.int | None = ..., ended_ms: b.int | None = ..., now_ms: b.int | None = ..., key: b.str | None = ..., steps: Iterable[JobStep] | None = ..., signals: Iterable[JobStep] | None = ..., cancelling: b.bool | None = ..., signal_count: b.int | None = ..., attempts: Iterable[JobAttempt] | None = ..., waits_for: b.int | None = ..., expired: b.bool | None = ...) -> None: ...
+
+class JobAttempt(Message):
+    started_ms: b.int
+    ended_ms: b.int
+    worker: b.str
+    outcome: b.int
+    error: b.str
+    def __init__(self, *, started_ms: b.int | None = ..., ended_ms: b.int | None = ..., worker: b.str | None = ..., outcome: b.int | None = ..., error: b.str | None = ...) -> None: ...
 
 class JobStep(Message):
     name: b.str

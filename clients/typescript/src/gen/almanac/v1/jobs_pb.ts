@@ -7,13 +7,15 @@ import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf
 import type { EventRef, Header, StoredEvent } from "./events_pb.js";
 import { file_almanac_v1_events } from "./events_pb.js";
 import { file_almanac_v1_level } from "./level_pb.js";
+import type { GroupPolicy } from "./policy_pb.js";
+import { file_almanac_v1_policy } from "./policy_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file almanac/v1/jobs.proto.
  */
 export const file_almanac_v1_jobs: GenFile = /*@__PURE__*/
-  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEimAQKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBARIbCgZudW1iZXIYDCABKARCBsC2qJoCCkgJiAEBEhoKCmJsb2Nrc19rZXkYDSABKAhCBsC2qJoCCkIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb25CCQoHX251bWJlciLCAgoDSm9iEiYKBWV2ZW50GAEgASgLMhcuYWxtYW5hYy52MS5TdG9yZWRFdmVudBIjCgVzdGF0ZRgCIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIQCghmYWlsdXJlcxgEIAEoDRINCgVlcnJvchgFIAEoCRIQCghzaW5jZV9tcxgGIAEoAxITCgtkZWFkbGluZV9tcxgHIAEoAxIOCgZtZW1iZXIYCCABKAkSFwoPbmV4dF9hdHRlbXB0X21zGAkgASgDEg8KB2RpZWRfbXMYCiABKAMSDgoGbnVtYmVyGAsgASgEEhEKCWZhaWxlZF9tcxgMIAEoAxISCgpjYW5jZWxsaW5nGA0gASgIEhAKCGVuZGVkX21zGA4gASgDEhIKCmJsb2Nrc19rZXkYDyABKAgi+AEKD0pvYnNMaXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVzdGF0ZRgDIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDQoFbGltaXQYBCABKA0SDQoFdG9rZW4YBSABKAwSFQoNcGF5bG9hZF9ieXRlcxgGIAEoDRISCgVlcnJvchgHIAEoCUgAiAEBEjEKCHNlbGVjdG9yGAggASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvckIGwLaomgIGEhwKDG5ld2VzdF9maXJzdBgJIAEoCEIGwLaomgIGQggKBl9lcnJvciJAChBKb2JzTGlzdFJlc3BvbnNlEh0KBGpvYnMYASADKAsyDy5hbG1hbmFjLnYxLkpvYhINCgV0b2tlbhgCIAEoDCJVChBKb2JzUmV0cnlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZiITChFKb2JzUmV0cnlSZXNwb25zZSJ8ChBKb2JzQ291bnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEikKCHNlbGVjdG9yGAMgASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvchINCgV0b2tlbhgEIAEoDBIQCghieV9lcnJvchgFIAEoCCJtChFKb2JzQ291bnRSZXNwb25zZRINCgVjb3VudBgBIAEoBBIpCgZlcnJvcnMYAiADKAsyGS5hbG1hbmFjLnYxLkpvYkVycm9yR3JvdXASDQoFdG9rZW4YAyABKAwSDwoHc25vb3plZBgEIAEoBCJYCg1Kb2JFcnJvckdyb3VwEg8KB3BhdHRlcm4YASABKAkSDQoFY291bnQYAiABKAQSDwoHZXhhbXBsZRgDIAEoCRIWCg5sYXN0X2ZhaWxlZF9tcxgEIAEoAyL3AQoRSm9ic0NoYW5nZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSKQoIc2VsZWN0b3IYAyABKAsyFy5hbG1hbmFjLnYxLkpvYlNlbGVjdG9yEg0KBXRva2VuGAQgASgMEiUKBmFjdGlvbhgFIAEoDjIVLmFsbWFuYWMudjEuSm9iQWN0aW9uEg8KB2RyeV9ydW4YBiABKAgSDAoEcmF0ZRgHIAEoDRIVCgVmb3JjZRgIIAEoCEIGwLaomgIHEi0KBnJld2luZBgJIAEoCzIVLmFsbWFuYWMudjEuSm9iUmV3aW5kQgbAtqiaAggiaQoJSm9iUmV3aW5kEhEKCWZyb21fc3RlcBgBIAEoCRIPCgdkaXNjYXJkGAIgAygJEhMKC2Ryb3Bfc2lnbmFsGAMgASgIEiMKBWV2ZW50GAQgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZiLAAQoSSm9ic0NoYW5nZVJlc3BvbnNlEg8KB2NoYW5nZWQYASABKAQSIgoEbGVmdBgCIAMoCzIULmFsbWFuYWMudjEuSm9ic0xlZnQSDQoFdG9rZW4YAyABKAwSEwoLc3RhcnRfdG9rZW4YBCABKAwSEgoKY2FuY2VsbGluZxgFIAEoBBIRCglkaXNjYXJkZWQYBiADKAkSKgoGdGltZXJzGAcgAygLMhouYWxtYW5hYy52MS5EaXNjYXJkZWRUaW1lciJDCg5EaXNjYXJkZWRUaW1lchIMCgRjYWxsGAEgASgJEhMKC2R1cmF0aW9uX21zGAIgASgDEg4KBmVuZF9tcxgDIAEoAyI4CghKb2JzTGVmdBIOCgZyZWFzb24YASABKAkSDQoFY291bnQYAiABKAQSDQoFY2FsbHMYAyADKAkq2wEKCEpvYlN0YXRlEhkKFUpPQl9TVEFURV9VTlNQRUNJRklFRBAAEhUKEUpPQl9TVEFURV9SVU5OSU5HEAESFgoSSk9CX1NUQVRFX1JFVFJZSU5HEAISEgoOSk9CX1NUQVRFX0RFQUQQAxIVChFKT0JfU1RBVEVfUEVORElORxAEEhMKD0pPQl9TVEFURV9SRUFEWRAFEhUKEUpPQl9TVEFURV9CQUNLT0ZGEAYSFQoRSk9CX1NUQVRFX1NOT09aRUQQBxIXChNKT0JfU1RBVEVfU1VDQ0VFREVEEAgqagoJSm9iQWN0aW9uEhoKFkpPQl9BQ1RJT05fVU5TUEVDSUZJRUQQABIUChBKT0JfQUNUSU9OX1JFVFJZEAESFQoRSk9CX0FDVElPTl9DQU5DRUwQAhIUChBKT0JfQUNUSU9OX1BVUkdFEAMyngIKBEpvYnMSQQoETGlzdBIbLmFsbWFuYWMudjEuSm9ic0xpc3RSZXF1ZXN0GhwuYWxtYW5hYy52MS5Kb2JzTGlzdFJlc3BvbnNlEkQKBVJldHJ5EhwuYWxtYW5hYy52MS5Kb2JzUmV0cnlSZXF1ZXN0Gh0uYWxtYW5hYy52MS5Kb2JzUmV0cnlSZXNwb25zZRJECgVDb3VudBIcLmFsbWFuYWMudjEuSm9ic0NvdW50UmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic0NvdW50UmVzcG9uc2USRwoGQ2hhbmdlEh0uYWxtYW5hYy52MS5Kb2JzQ2hhbmdlUmVxdWVzdBoeLmFsbWFuYWMudjEuSm9ic0NoYW5nZVJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_events, file_almanac_v1_level]);
+  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEimAQKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBARIbCgZudW1iZXIYDCABKARCBsC2qJoCCkgJiAEBEhoKCmJsb2Nrc19rZXkYDSABKAhCBsC2qJoCCkIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb25CCQoHX251bWJlciLCAgoDSm9iEiYKBWV2ZW50GAEgASgLMhcuYWxtYW5hYy52MS5TdG9yZWRFdmVudBIjCgVzdGF0ZRgCIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIQCghmYWlsdXJlcxgEIAEoDRINCgVlcnJvchgFIAEoCRIQCghzaW5jZV9tcxgGIAEoAxITCgtkZWFkbGluZV9tcxgHIAEoAxIOCgZtZW1iZXIYCCABKAkSFwoPbmV4dF9hdHRlbXB0X21zGAkgASgDEg8KB2RpZWRfbXMYCiABKAMSDgoGbnVtYmVyGAsgASgEEhEKCWZhaWxlZF9tcxgMIAEoAxISCgpjYW5jZWxsaW5nGA0gASgIEhAKCGVuZGVkX21zGA4gASgDEhIKCmJsb2Nrc19rZXkYDyABKAgi+AEKD0pvYnNMaXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVzdGF0ZRgDIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDQoFbGltaXQYBCABKA0SDQoFdG9rZW4YBSABKAwSFQoNcGF5bG9hZF9ieXRlcxgGIAEoDRISCgVlcnJvchgHIAEoCUgAiAEBEjEKCHNlbGVjdG9yGAggASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvckIGwLaomgIGEhwKDG5ld2VzdF9maXJzdBgJIAEoCEIGwLaomgIGQggKBl9lcnJvciJAChBKb2JzTGlzdFJlc3BvbnNlEh0KBGpvYnMYASADKAsyDy5hbG1hbmFjLnYxLkpvYhINCgV0b2tlbhgCIAEoDCJVChBKb2JzUmV0cnlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZiITChFKb2JzUmV0cnlSZXNwb25zZSJ8ChBKb2JzQ291bnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEikKCHNlbGVjdG9yGAMgASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvchINCgV0b2tlbhgEIAEoDBIQCghieV9lcnJvchgFIAEoCCJtChFKb2JzQ291bnRSZXNwb25zZRINCgVjb3VudBgBIAEoBBIpCgZlcnJvcnMYAiADKAsyGS5hbG1hbmFjLnYxLkpvYkVycm9yR3JvdXASDQoFdG9rZW4YAyABKAwSDwoHc25vb3plZBgEIAEoBCIwChBKb2JzU3RhdHNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJIqUBChFKb2JzU3RhdHNSZXNwb25zZRIPCgdwZW5kaW5nGAEgASgEEg0KBXJlYWR5GAIgASgEEg8KB3J1bm5pbmcYAyABKAQSDwoHZGVsYXllZBgEIAEoBBIMCgRkZWFkGAUgASgEEhcKD29sZGVzdF9yZWFkeV9tcxgGIAEoAxInCgZwb2xpY3kYByABKAsyFy5hbG1hbmFjLnYxLkdyb3VwUG9saWN5IlgKDUpvYkVycm9yR3JvdXASDwoHcGF0dGVybhgBIAEoCRINCgVjb3VudBgCIAEoBBIPCgdleGFtcGxlGAMgASgJEhYKDmxhc3RfZmFpbGVkX21zGAQgASgDIvcBChFKb2JzQ2hhbmdlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIpCghzZWxlY3RvchgDIAEoCzIXLmFsbWFuYWMudjEuSm9iU2VsZWN0b3ISDQoFdG9rZW4YBCABKAwSJQoGYWN0aW9uGAUgASgOMhUuYWxtYW5hYy52MS5Kb2JBY3Rpb24SDwoHZHJ5X3J1bhgGIAEoCBIMCgRyYXRlGAcgASgNEhUKBWZvcmNlGAggASgIQgbAtqiaAgcSLQoGcmV3aW5kGAkgASgLMhUuYWxtYW5hYy52MS5Kb2JSZXdpbmRCBsC2qJoCCCJpCglKb2JSZXdpbmQSEQoJZnJvbV9zdGVwGAEgASgJEg8KB2Rpc2NhcmQYAiADKAkSEwoLZHJvcF9zaWduYWwYAyABKAgSIwoFZXZlbnQYBCABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIsABChJKb2JzQ2hhbmdlUmVzcG9uc2USDwoHY2hhbmdlZBgBIAEoBBIiCgRsZWZ0GAIgAygLMhQuYWxtYW5hYy52MS5Kb2JzTGVmdBINCgV0b2tlbhgDIAEoDBITCgtzdGFydF90b2tlbhgEIAEoDBISCgpjYW5jZWxsaW5nGAUgASgEEhEKCWRpc2NhcmRlZBgGIAMoCRIqCgZ0aW1lcnMYByADKAsyGi5hbG1hbmFjLnYxLkRpc2NhcmRlZFRpbWVyIkMKDkRpc2NhcmRlZFRpbWVyEgwKBGNhbGwYASABKAkSEwoLZHVyYXRpb25fbXMYAiABKAMSDgoGZW5kX21zGAMgASgDIjgKCEpvYnNMZWZ0Eg4KBnJlYXNvbhgBIAEoCRINCgVjb3VudBgCIAEoBBINCgVjYWxscxgDIAMoCSryAQoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFQoRSk9CX1NUQVRFX1JVTk5JTkcQARIWChJKT0JfU1RBVEVfUkVUUllJTkcQAhISCg5KT0JfU1RBVEVfREVBRBADEhUKEUpPQl9TVEFURV9QRU5ESU5HEAQSEwoPSk9CX1NUQVRFX1JFQURZEAUSFQoRSk9CX1NUQVRFX0JBQ0tPRkYQBhIVChFKT0JfU1RBVEVfU05PT1pFRBAHEhcKE0pPQl9TVEFURV9TVUNDRUVERUQQCBIVChFKT0JfU1RBVEVfRVhQSVJFRBAJKmoKCUpvYkFjdGlvbhIaChZKT0JfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFAoQSk9CX0FDVElPTl9SRVRSWRABEhUKEUpPQl9BQ1RJT05fQ0FOQ0VMEAISFAoQSk9CX0FDVElPTl9QVVJHRRADMuQCCgRKb2JzEkEKBExpc3QSGy5hbG1hbmFjLnYxLkpvYnNMaXN0UmVxdWVzdBocLmFsbWFuYWMudjEuSm9ic0xpc3RSZXNwb25zZRJECgVSZXRyeRIcLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVzcG9uc2USRAoFQ291bnQSHC5hbG1hbmFjLnYxLkpvYnNDb3VudFJlcXVlc3QaHS5hbG1hbmFjLnYxLkpvYnNDb3VudFJlc3BvbnNlEkcKBkNoYW5nZRIdLmFsbWFuYWMudjEuSm9ic0NoYW5nZVJlcXVlc3QaHi5hbG1hbmFjLnYxLkpvYnNDaGFuZ2VSZXNwb25zZRJECgVTdGF0cxIcLmFsbWFuYWMudjEuSm9ic1N0YXRzUmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1N0YXRzUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_policy]);
 
 /**
  * JobSelector selects jobs of a group. A job must match every field that is present. A node rejects
@@ -224,7 +226,7 @@ export type Job = Message<"almanac.v1.Job"> & {
   cancelling: boolean;
 
   /**
-   * For a succeeded job: when it ended.
+   * For a succeeded or expired job: when it ended.
    *
    * @generated from field: int64 ended_ms = 14;
    */
@@ -495,6 +497,97 @@ export const JobsCountResponseSchema: GenMessage<JobsCountResponse> = /*@__PURE_
   messageDesc(file_almanac_v1_jobs, 7);
 
 /**
+ * JobsStatsRequest asks for the statistics of a group.
+ *
+ * @generated from message almanac.v1.JobsStatsRequest
+ */
+export type JobsStatsRequest = Message<"almanac.v1.JobsStatsRequest"> & {
+  /**
+   * Name of the topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * Name of the group.
+   *
+   * @generated from field: string group = 2;
+   */
+  group: string;
+};
+
+/**
+ * Describes the message almanac.v1.JobsStatsRequest.
+ * Use `create(JobsStatsRequestSchema)` to create a new message.
+ */
+export const JobsStatsRequestSchema: GenMessage<JobsStatsRequest> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 8);
+
+/**
+ * JobsStatsResponse counts each job under its JobState, and states the group's limits.
+ *
+ * @generated from message almanac.v1.JobsStatsResponse
+ */
+export type JobsStatsResponse = Message<"almanac.v1.JobsStatsResponse"> & {
+  /**
+   * The number of jobs that are not due yet.
+   *
+   * @generated from field: uint64 pending = 1;
+   */
+  pending: bigint;
+
+  /**
+   * The number of jobs that wait only for a member, a limit, a pause or their key.
+   *
+   * @generated from field: uint64 ready = 2;
+   */
+  ready: bigint;
+
+  /**
+   * The number of jobs that members are processing.
+   *
+   * @generated from field: uint64 running = 3;
+   */
+  running: bigint;
+
+  /**
+   * The number of jobs that are in backoff or snoozed.
+   *
+   * @generated from field: uint64 delayed = 4;
+   */
+  delayed: bigint;
+
+  /**
+   * The number of dead jobs.
+   *
+   * @generated from field: uint64 dead = 5;
+   */
+  dead: bigint;
+
+  /**
+   * For how many milliseconds the oldest ready job has been ready; 0 if there is none.
+   *
+   * @generated from field: int64 oldest_ready_ms = 6;
+   */
+  oldestReadyMs: bigint;
+
+  /**
+   * The group's policy, with its limits and whether it is paused; absent if the group is missing.
+   *
+   * @generated from field: almanac.v1.GroupPolicy policy = 7;
+   */
+  policy?: GroupPolicy | undefined;
+};
+
+/**
+ * Describes the message almanac.v1.JobsStatsResponse.
+ * Use `create(JobsStatsResponseSchema)` to create a new message.
+ */
+export const JobsStatsResponseSchema: GenMessage<JobsStatsResponse> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 9);
+
+/**
  * JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
  *
  * @generated from message almanac.v1.JobErrorGroup
@@ -534,7 +627,7 @@ export type JobErrorGroup = Message<"almanac.v1.JobErrorGroup"> & {
  * Use `create(JobErrorGroupSchema)` to create a new message.
  */
 export const JobErrorGroupSchema: GenMessage<JobErrorGroup> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 8);
+  messageDesc(file_almanac_v1_jobs, 10);
 
 /**
  * JobsChangeRequest asks for a change of many jobs.
@@ -611,7 +704,7 @@ export type JobsChangeRequest = Message<"almanac.v1.JobsChangeRequest"> & {
  * Use `create(JobsChangeRequestSchema)` to create a new message.
  */
 export const JobsChangeRequestSchema: GenMessage<JobsChangeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 9);
+  messageDesc(file_almanac_v1_jobs, 11);
 
 /**
  * JobRewind takes a workflow back to one of its calls. Nothing that the discarded calls did is undone.
@@ -658,7 +751,7 @@ export type JobRewind = Message<"almanac.v1.JobRewind"> & {
  * Use `create(JobRewindSchema)` to create a new message.
  */
 export const JobRewindSchema: GenMessage<JobRewind> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 10);
+  messageDesc(file_almanac_v1_jobs, 12);
 
 /**
  * JobsChangeResponse is the result of one batch.
@@ -723,7 +816,7 @@ export type JobsChangeResponse = Message<"almanac.v1.JobsChangeResponse"> & {
  * Use `create(JobsChangeResponseSchema)` to create a new message.
  */
 export const JobsChangeResponseSchema: GenMessage<JobsChangeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 11);
+  messageDesc(file_almanac_v1_jobs, 13);
 
 /**
  * DiscardedTimer is a sleep, or the timeout of a receive, that a rewind discards.
@@ -759,7 +852,7 @@ export type DiscardedTimer = Message<"almanac.v1.DiscardedTimer"> & {
  * Use `create(DiscardedTimerSchema)` to create a new message.
  */
 export const DiscardedTimerSchema: GenMessage<DiscardedTimer> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 12);
+  messageDesc(file_almanac_v1_jobs, 14);
 
 /**
  * JobsLeft counts the jobs that a change has left alone for one reason.
@@ -803,7 +896,7 @@ export type JobsLeft = Message<"almanac.v1.JobsLeft"> & {
  * Use `create(JobsLeftSchema)` to create a new message.
  */
 export const JobsLeftSchema: GenMessage<JobsLeft> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 13);
+  messageDesc(file_almanac_v1_jobs, 15);
 
 /**
  * JobState is the state of a job.
@@ -876,6 +969,13 @@ export enum JobState {
    * @generated from enum value: JOB_STATE_SUCCEEDED = 8;
    */
   SUCCEEDED = 8,
+
+  /**
+   * The job has expired. It is listed like JOB_STATE_SUCCEEDED.
+   *
+   * @generated from enum value: JOB_STATE_EXPIRED = 9;
+   */
+  EXPIRED = 9,
 }
 
 /**
@@ -978,6 +1078,17 @@ export const Jobs: GenService<{
     methodKind: "unary";
     input: typeof JobsChangeRequestSchema;
     output: typeof JobsChangeResponseSchema;
+  },
+  /**
+   * Stats counts a group's unfinished and dead jobs by state, cheaply enough for an autoscaler. A
+   * missing group counts as one that starts at the earliest event.
+   *
+   * @generated from rpc almanac.v1.Jobs.Stats
+   */
+  stats: {
+    methodKind: "unary";
+    input: typeof JobsStatsRequestSchema;
+    output: typeof JobsStatsResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_almanac_v1_jobs, 0);

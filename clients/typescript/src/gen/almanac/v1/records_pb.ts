@@ -17,7 +17,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/records.proto.
  */
 export const file_almanac_v1_records: GenFile = /*@__PURE__*/
-  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi2QIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAggSMgoGZmluaXNoGAkgASgLMhouYWxtYW5hYy52MS5Xb3JrZmxvd0ZpbmlzaEIGwLaomgIAQggKBl92YWx1ZUIOCgxfZHVyYXRpb25fbXMiLgoOV29ya2Zsb3dGaW5pc2gSCwoDcnVuGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iMQoPV29ya2Zsb3dSZXN0YXJ0Eg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iWgoSV29ya2Zsb3dTdXNwZW5zaW9uEg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiABKA0SEgoKY2FuY2VsbGluZxgDIAEoCBIQCgh1bnRpbF9tcxgEIAEoAyJcChNSZWNvcmRzV3JpdGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEicKBndyaXRlcxgDIAMoCzIXLmFsbWFuYWMudjEuUmVjb3JkV3JpdGUiQgoUUmVjb3Jkc1dyaXRlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLmFsbWFuYWMudjEuUmVjb3JkV3JpdHRlbiJdCg1SZWNvcmRXcml0dGVuEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUSIAoFZXJyb3IYAiABKAsyES5hbG1hbmFjLnYxLkVycm9yIlkKB1R4blN0ZXASDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSEwoLZGVsaXZlcnlfaWQYAyABKAkSDAoEbmFtZRgEIAEoCRINCgV2YWx1ZRgFIAEoDCLIAgoJSm9iUmVjb3JkEg0KBWluZGV4GAEgASgNEiUKBnN0YXR1cxgCIAEoDjIVLmFsbWFuYWMudjEuSm9iU3RhdHVzEhMKBnJlc3VsdBgDIAEoDEgAiAEBEhAKCHByb2dyZXNzGAQgASgMEg0KBWVycm9yGAUgASgJEhAKCGZhaWx1cmVzGAYgASgNEg8KB25leHRfbXMYByABKAMSEAoIZW5kZWRfbXMYCCABKAMSDgoGbm93X21zGAkgASgDEgsKA2tleRgKIAEoCRIiCgVzdGVwcxgLIAMoCzITLmFsbWFuYWMudjEuSm9iU3RlcBIkCgdzaWduYWxzGAwgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEhIKCmNhbmNlbGxpbmcYDSABKAgSFAoMc2lnbmFsX2NvdW50GA4gASgNQgkKB19yZXN1bHQibQoHSm9iU3RlcBIMCgRuYW1lGAEgASgJEiQKBXN0YXRlGAIgASgOMhUuYWxtYW5hYy52MS5TdGVwU3RhdGUSDQoFdmFsdWUYAyABKAwSDQoFYXRfbXMYBCABKAMSEAoIdW50aWxfbXMYBSABKAMicQoSUmVjb3Jkc0xvYWRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiQKBmV2ZW50cxgDIAMoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSFwoHc3VtbWFyeRgEIAEoCEIGwLaomgIHIj0KE1JlY29yZHNMb2FkUmVzcG9uc2USJgoHcmVjb3JkcxgBIAMoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkIpsBChNSZWNvcmRzQXdhaXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiQKBmV2ZW50cxgDIAMoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSFAoHd2FpdF9tcxgEIAEoA0gAiAEBEh4KDmF3YWl0X2F0dGVtcHRzGAUgASgIQgbAtqiaAgBCCgoIX3dhaXRfbXMiUgoUUmVjb3Jkc0F3YWl0UmVzcG9uc2USJgoHcmVjb3JkcxgBIAMoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEhIKCmluY29tcGxldGUYAiABKAgijAEKFlJlY29yZHNEZXNjcmliZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSIwoFZXZlbnQYAyABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEg0KBXN0ZXBzGAQgASgIEiAKEGFueV9vcmRlcmluZ19rZXkYBSABKAhCBsC2qJoCByJnChdSZWNvcmRzRGVzY3JpYmVSZXNwb25zZRIlCgZyZWNvcmQYASABKAsyFS5hbG1hbmFjLnYxLkpvYlJlY29yZBIlCgdtYXRjaGVzGAIgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZiLCAQoUUmVjb3Jkc1NpZ25hbFJlcXVlc3QSDQoFdG9waWMYASABKAkSIwoFZXZlbnQYAiABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEgwKBG5hbWUYAyABKAkSDQoFdmFsdWUYBCABKAwSKQoKcmVxdWVzdF9pZBgFIAEoCzIVLmFsbWFuYWMudjEuUmVxdWVzdElkEhcKB3NlbnRfbXMYBiABKANCBsC2qJoCCBIVCgVzdGFydBgHIAEoDEIGwLaomgIAIkMKFVJlY29yZHNTaWduYWxSZXNwb25zZRIqCgdvdXRjb21lGAEgASgOMhkuYWxtYW5hYy52MS5SZWNvcmRPdXRjb21lKvwBCgxSZWNvcmRBY3Rpb24SHQoZUkVDT1JEX0FDVElPTl9VTlNQRUNJRklFRBAAEhYKElJFQ09SRF9BQ1RJT05fU1RFUBABEhcKE1JFQ09SRF9BQ1RJT05fU0xFRVAQAhIWChJSRUNPUkRfQUNUSU9OX1dBSVQQAxIZChVSRUNPUkRfQUNUSU9OX1NVU1BFTkQQBBIaChZSRUNPUkRfQUNUSU9OX1BST0dSRVNTEAUSGAoUUkVDT1JEX0FDVElPTl9GSU5JU0gQBhIYChRSRUNPUkRfQUNUSU9OX0NBTkNFTBAHEhkKFVJFQ09SRF9BQ1RJT05fUkVTVEFSVBAIKvMBCg1SZWNvcmRPdXRjb21lEh4KGlJFQ09SRF9PVVRDT01FX1VOU1BFQ0lGSUVEEAASFwoTUkVDT1JEX09VVENPTUVfRE9ORRABEhwKGFJFQ09SRF9PVVRDT01FX0RVUExJQ0FURRACEhoKFlJFQ09SRF9PVVRDT01FX1dBSVRJTkcQAxIaChZSRUNPUkRfT1VUQ09NRV9FTEFQU0VEEAQSHAoYUkVDT1JEX09VVENPTUVfU0lHTkFMTEVEEAUSFwoTUkVDT1JEX09VVENPTUVfTEFURRAGEhwKGFJFQ09SRF9PVVRDT01FX1JFU1RBUlRFRBAHKpcCCglKb2JTdGF0dXMSGgoWSk9CX1NUQVRVU19VTlNQRUNJRklFRBAAEhYKEkpPQl9TVEFUVVNfUEVORElORxABEhQKEEpPQl9TVEFUVVNfUkVBRFkQAhIWChJKT0JfU1RBVFVTX1JVTk5JTkcQAxIWChJKT0JfU1RBVFVTX0JBQ0tPRkYQBBIWChJKT0JfU1RBVFVTX1NOT09aRUQQBRIYChRKT0JfU1RBVFVTX1NVQ0NFRURFRBAGEhMKD0pPQl9TVEFUVVNfREVBRBAHEhgKFEpPQl9TVEFUVVNfQ0FOQ0VMTEVEEAgSFwoTSk9CX1NUQVRVU19GSU5JU0hFRBAJEhYKEkpPQl9TVEFUVVNfVU5LTk9XThAKKrcBCglTdGVwU3RhdGUSGgoWU1RFUF9TVEFURV9VTlNQRUNJRklFRBAAEhMKD1NURVBfU1RBVEVfRE9ORRABEhcKE1NURVBfU1RBVEVfU0xFRVBJTkcQAhIUChBTVEVQX1NUQVRFX1NMRVBUEAMSFgoSU1RFUF9TVEFURV9XQUlUSU5HEAQSGAoUU1RFUF9TVEFURV9TSUdOQUxMRUQQBRIYChRTVEVQX1NUQVRFX1RJTUVEX09VVBAGMt8DCgdSZWNvcmRzEkoKBVdyaXRlEh8uYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXNwb25zZRJHCgRMb2FkEh4uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlcXVlc3QaHy5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVzcG9uc2USSgoFQXdhaXQSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlEk8KCEF3YWl0QWxsEh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZTABElMKCERlc2NyaWJlEiIuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXF1ZXN0GiMuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXNwb25zZRJNCgZTaWduYWwSIC5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXF1ZXN0GiEuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
+  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi2QIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAggSMgoGZmluaXNoGAkgASgLMhouYWxtYW5hYy52MS5Xb3JrZmxvd0ZpbmlzaEIGwLaomgIAQggKBl92YWx1ZUIOCgxfZHVyYXRpb25fbXMiLgoOV29ya2Zsb3dGaW5pc2gSCwoDcnVuGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iMQoPV29ya2Zsb3dSZXN0YXJ0Eg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iWgoSV29ya2Zsb3dTdXNwZW5zaW9uEg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiABKA0SEgoKY2FuY2VsbGluZxgDIAEoCBIQCgh1bnRpbF9tcxgEIAEoAyJcChNSZWNvcmRzV3JpdGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEicKBndyaXRlcxgDIAMoCzIXLmFsbWFuYWMudjEuUmVjb3JkV3JpdGUiQgoUUmVjb3Jkc1dyaXRlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLmFsbWFuYWMudjEuUmVjb3JkV3JpdHRlbiJdCg1SZWNvcmRXcml0dGVuEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUSIAoFZXJyb3IYAiABKAsyES5hbG1hbmFjLnYxLkVycm9yIlkKB1R4blN0ZXASDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSEwoLZGVsaXZlcnlfaWQYAyABKAkSDAoEbmFtZRgEIAEoCRINCgV2YWx1ZRgFIAEoDCKuAwoJSm9iUmVjb3JkEg0KBWluZGV4GAEgASgNEiUKBnN0YXR1cxgCIAEoDjIVLmFsbWFuYWMudjEuSm9iU3RhdHVzEhMKBnJlc3VsdBgDIAEoDEgAiAEBEhAKCHByb2dyZXNzGAQgASgMEg0KBWVycm9yGAUgASgJEhAKCGZhaWx1cmVzGAYgASgNEg8KB25leHRfbXMYByABKAMSEAoIZW5kZWRfbXMYCCABKAMSDgoGbm93X21zGAkgASgDEgsKA2tleRgKIAEoCRIiCgVzdGVwcxgLIAMoCzITLmFsbWFuYWMudjEuSm9iU3RlcBIkCgdzaWduYWxzGAwgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEhIKCmNhbmNlbGxpbmcYDSABKAgSFAoMc2lnbmFsX2NvdW50GA4gASgNEigKCGF0dGVtcHRzGA8gAygLMhYuYWxtYW5hYy52MS5Kb2JBdHRlbXB0EikKCXdhaXRzX2ZvchgQIAEoDjIWLmFsbWFuYWMudjEuV2FpdFJlYXNvbhIPCgdleHBpcmVkGBEgASgIQgkKB19yZXN1bHQifgoKSm9iQXR0ZW1wdBISCgpzdGFydGVkX21zGAEgASgDEhAKCGVuZGVkX21zGAIgASgDEg4KBndvcmtlchgDIAEoCRIrCgdvdXRjb21lGAQgASgOMhouYWxtYW5hYy52MS5BdHRlbXB0T3V0Y29tZRINCgVlcnJvchgFIAEoCSJtCgdKb2JTdGVwEgwKBG5hbWUYASABKAkSJAoFc3RhdGUYAiABKA4yFS5hbG1hbmFjLnYxLlN0ZXBTdGF0ZRINCgV2YWx1ZRgDIAEoDBINCgVhdF9tcxgEIAEoAxIQCgh1bnRpbF9tcxgFIAEoAyJxChJSZWNvcmRzTG9hZFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIXCgdzdW1tYXJ5GAQgASgIQgbAtqiaAgciPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQimwEKE1JlY29yZHNBd2FpdFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIUCgd3YWl0X21zGAQgASgDSACIAQESHgoOYXdhaXRfYXR0ZW1wdHMYBSABKAhCBsC2qJoCAEIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCKMAQoWUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVldmVudBgDIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDQoFc3RlcHMYBCABKAgSIAoQYW55X29yZGVyaW5nX2tleRgFIAEoCEIGwLaomgIHImcKF1JlY29yZHNEZXNjcmliZVJlc3BvbnNlEiUKBnJlY29yZBgBIAEoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEiUKB21hdGNoZXMYAiADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIsIBChRSZWNvcmRzU2lnbmFsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIjCgVldmVudBgCIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDAoEbmFtZRgDIAEoCRINCgV2YWx1ZRgEIAEoDBIpCgpyZXF1ZXN0X2lkGAUgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQSFwoHc2VudF9tcxgGIAEoA0IGwLaomgIIEhUKBXN0YXJ0GAcgASgMQgbAtqiaAgAiQwoVUmVjb3Jkc1NpZ25hbFJlc3BvbnNlEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUq/AEKDFJlY29yZEFjdGlvbhIdChlSRUNPUkRfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFgoSUkVDT1JEX0FDVElPTl9TVEVQEAESFwoTUkVDT1JEX0FDVElPTl9TTEVFUBACEhYKElJFQ09SRF9BQ1RJT05fV0FJVBADEhkKFVJFQ09SRF9BQ1RJT05fU1VTUEVORBAEEhoKFlJFQ09SRF9BQ1RJT05fUFJPR1JFU1MQBRIYChRSRUNPUkRfQUNUSU9OX0ZJTklTSBAGEhgKFFJFQ09SRF9BQ1RJT05fQ0FOQ0VMEAcSGQoVUkVDT1JEX0FDVElPTl9SRVNUQVJUEAgq8wEKDVJlY29yZE91dGNvbWUSHgoaUkVDT1JEX09VVENPTUVfVU5TUEVDSUZJRUQQABIXChNSRUNPUkRfT1VUQ09NRV9ET05FEAESHAoYUkVDT1JEX09VVENPTUVfRFVQTElDQVRFEAISGgoWUkVDT1JEX09VVENPTUVfV0FJVElORxADEhoKFlJFQ09SRF9PVVRDT01FX0VMQVBTRUQQBBIcChhSRUNPUkRfT1VUQ09NRV9TSUdOQUxMRUQQBRIXChNSRUNPUkRfT1VUQ09NRV9MQVRFEAYSHAoYUkVDT1JEX09VVENPTUVfUkVTVEFSVEVEEAcqlwIKCUpvYlN0YXR1cxIaChZKT0JfU1RBVFVTX1VOU1BFQ0lGSUVEEAASFgoSSk9CX1NUQVRVU19QRU5ESU5HEAESFAoQSk9CX1NUQVRVU19SRUFEWRACEhYKEkpPQl9TVEFUVVNfUlVOTklORxADEhYKEkpPQl9TVEFUVVNfQkFDS09GRhAEEhYKEkpPQl9TVEFUVVNfU05PT1pFRBAFEhgKFEpPQl9TVEFUVVNfU1VDQ0VFREVEEAYSEwoPSk9CX1NUQVRVU19ERUFEEAcSGAoUSk9CX1NUQVRVU19DQU5DRUxMRUQQCBIXChNKT0JfU1RBVFVTX0ZJTklTSEVEEAkSFgoSSk9CX1NUQVRVU19VTktOT1dOEAoqhAIKDkF0dGVtcHRPdXRjb21lEh8KG0FUVEVNUFRfT1VUQ09NRV9VTlNQRUNJRklFRBAAEhsKF0FUVEVNUFRfT1VUQ09NRV9SVU5OSU5HEAESHQoZQVRURU1QVF9PVVRDT01FX1NVQ0NFRURFRBACEhoKFkFUVEVNUFRfT1VUQ09NRV9GQUlMRUQQAxIjCh9BVFRFTVBUX09VVENPTUVfTUlTU0VEX0RFQURMSU5FEAQSGAoUQVRURU1QVF9PVVRDT01FX0xPU1QQBRIbChdBVFRFTVBUX09VVENPTUVfU05PT1pFRBAGEh0KGUFUVEVNUFRfT1VUQ09NRV9DQU5DRUxMRUQQByrlAgoKV2FpdFJlYXNvbhIbChdXQUlUX1JFQVNPTl9VTlNQRUNJRklFRBAAEhgKFFdBSVRfUkVBU09OX0RVRV9USU1FEAESFwoTV0FJVF9SRUFTT05fQkFDS09GRhACEhYKEldBSVRfUkVBU09OX1NOT09aRRADEhUKEVdBSVRfUkVBU09OX1BBVVNFEAQSGAoUV0FJVF9SRUFTT05fREVBRF9LRVkQBRIZChVXQUlUX1JFQVNPTl9OT19XT1JLRVIQBhITCg9XQUlUX1JFQVNPTl9LRVkQBxIXChNXQUlUX1JFQVNPTl9TQU1FX0lEEAgSGgoWV0FJVF9SRUFTT05fUkFURV9MSU1JVBAJEiEKHVdBSVRfUkVBU09OX0NPTkNVUlJFTkNZX0xJTUlUEAoSGAoUV0FJVF9SRUFTT05fQ0FQQUNJVFkQCxIcChhXQUlUX1JFQVNPTl9CVVNZX1dPUktFUlMQDCq3AQoJU3RlcFN0YXRlEhoKFlNURVBfU1RBVEVfVU5TUEVDSUZJRUQQABITCg9TVEVQX1NUQVRFX0RPTkUQARIXChNTVEVQX1NUQVRFX1NMRUVQSU5HEAISFAoQU1RFUF9TVEFURV9TTEVQVBADEhYKElNURVBfU1RBVEVfV0FJVElORxAEEhgKFFNURVBfU1RBVEVfU0lHTkFMTEVEEAUSGAoUU1RFUF9TVEFURV9USU1FRF9PVVQQBjLfAwoHUmVjb3JkcxJKCgVXcml0ZRIfLmFsbWFuYWMudjEuUmVjb3Jkc1dyaXRlUmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc1dyaXRlUmVzcG9uc2USRwoETG9hZBIeLmFsbWFuYWMudjEuUmVjb3Jkc0xvYWRSZXF1ZXN0Gh8uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlc3BvbnNlEkoKBUF3YWl0Eh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZRJPCghBd2FpdEFsbBIfLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVzcG9uc2UwARJTCghEZXNjcmliZRIiLmFsbWFuYWMudjEuUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBojLmFsbWFuYWMudjEuUmVjb3Jkc0Rlc2NyaWJlUmVzcG9uc2USTQoGU2lnbmFsEiAuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVxdWVzdBohLmFsbWFuYWMudjEuUmVjb3Jkc1NpZ25hbFJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
 
 /**
  * RecordWrite is one change to a job's record. It must set only the fields that its action uses.
@@ -439,6 +439,28 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
    * @generated from field: uint32 signal_count = 14;
    */
   signalCount: number;
+
+  /**
+   * The job's latest ten failed attempts and its last attempt, the oldest first. Only Describe sets
+   * it. Attempts are stored from feature level 10.
+   *
+   * @generated from field: repeated almanac.v1.JobAttempt attempts = 15;
+   */
+  attempts: JobAttempt[];
+
+  /**
+   * Why an unfinished job is not running. Only Describe sets it.
+   *
+   * @generated from field: almanac.v1.WaitReason waits_for = 16;
+   */
+  waitsFor: WaitReason;
+
+  /**
+   * The job has the status JOB_STATUS_CANCELLED because it has expired; see NewEvent.headers.
+   *
+   * @generated from field: bool expired = 17;
+   */
+  expired: boolean;
 };
 
 /**
@@ -447,6 +469,55 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
  */
 export const JobRecordSchema: GenMessage<JobRecord> = /*@__PURE__*/
   messageDesc(file_almanac_v1_records, 8);
+
+/**
+ * JobAttempt is one delivery of a job to a worker.
+ *
+ * @generated from message almanac.v1.JobAttempt
+ */
+export type JobAttempt = Message<"almanac.v1.JobAttempt"> & {
+  /**
+   * When the job was sent to the worker; 0 if unknown.
+   *
+   * @generated from field: int64 started_ms = 1;
+   */
+  startedMs: bigint;
+
+  /**
+   * When the attempt ended; 0 while it runs.
+   *
+   * @generated from field: int64 ended_ms = 2;
+   */
+  endedMs: bigint;
+
+  /**
+   * The member's name, or else its address; empty if unknown.
+   *
+   * @generated from field: string worker = 3;
+   */
+  worker: string;
+
+  /**
+   * How the attempt ended.
+   *
+   * @generated from field: almanac.v1.AttemptOutcome outcome = 4;
+   */
+  outcome: AttemptOutcome;
+
+  /**
+   * Why the attempt failed; may be empty.
+   *
+   * @generated from field: string error = 5;
+   */
+  error: string;
+};
+
+/**
+ * Describes the message almanac.v1.JobAttempt.
+ * Use `create(JobAttemptSchema)` to create a new message.
+ */
+export const JobAttemptSchema: GenMessage<JobAttempt> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_records, 9);
 
 /**
  * JobStep is a step, sleep, wait or signal.
@@ -495,7 +566,7 @@ export type JobStep = Message<"almanac.v1.JobStep"> & {
  * Use `create(JobStepSchema)` to create a new message.
  */
 export const JobStepSchema: GenMessage<JobStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 9);
+  messageDesc(file_almanac_v1_records, 10);
 
 /**
  * RecordsLoadRequest asks for whole records.
@@ -537,7 +608,7 @@ export type RecordsLoadRequest = Message<"almanac.v1.RecordsLoadRequest"> & {
  * Use `create(RecordsLoadRequestSchema)` to create a new message.
  */
 export const RecordsLoadRequestSchema: GenMessage<RecordsLoadRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 10);
+  messageDesc(file_almanac_v1_records, 11);
 
 /**
  * RecordsLoadResponse is the response to RecordsLoadRequest.
@@ -559,7 +630,7 @@ export type RecordsLoadResponse = Message<"almanac.v1.RecordsLoadResponse"> & {
  * Use `create(RecordsLoadResponseSchema)` to create a new message.
  */
 export const RecordsLoadResponseSchema: GenMessage<RecordsLoadResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 11);
+  messageDesc(file_almanac_v1_records, 12);
 
 /**
  * RecordsAwaitRequest waits for the ends of jobs.
@@ -609,7 +680,7 @@ export type RecordsAwaitRequest = Message<"almanac.v1.RecordsAwaitRequest"> & {
  * Use `create(RecordsAwaitRequestSchema)` to create a new message.
  */
 export const RecordsAwaitRequestSchema: GenMessage<RecordsAwaitRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 12);
+  messageDesc(file_almanac_v1_records, 13);
 
 /**
  * RecordsAwaitResponse is the response to RecordsAwaitRequest.
@@ -637,7 +708,7 @@ export type RecordsAwaitResponse = Message<"almanac.v1.RecordsAwaitResponse"> & 
  * Use `create(RecordsAwaitResponseSchema)` to create a new message.
  */
 export const RecordsAwaitResponseSchema: GenMessage<RecordsAwaitResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 13);
+  messageDesc(file_almanac_v1_records, 14);
 
 /**
  * RecordsDescribeRequest asks for one job.
@@ -687,7 +758,7 @@ export type RecordsDescribeRequest = Message<"almanac.v1.RecordsDescribeRequest"
  * Use `create(RecordsDescribeRequestSchema)` to create a new message.
  */
 export const RecordsDescribeRequestSchema: GenMessage<RecordsDescribeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 14);
+  messageDesc(file_almanac_v1_records, 15);
 
 /**
  * RecordsDescribeResponse is the response to RecordsDescribeRequest.
@@ -715,7 +786,7 @@ export type RecordsDescribeResponse = Message<"almanac.v1.RecordsDescribeRespons
  * Use `create(RecordsDescribeResponseSchema)` to create a new message.
  */
 export const RecordsDescribeResponseSchema: GenMessage<RecordsDescribeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 15);
+  messageDesc(file_almanac_v1_records, 16);
 
 /**
  * RecordsSignalRequest sends a signal.
@@ -781,7 +852,7 @@ export type RecordsSignalRequest = Message<"almanac.v1.RecordsSignalRequest"> & 
  * Use `create(RecordsSignalRequestSchema)` to create a new message.
  */
 export const RecordsSignalRequestSchema: GenMessage<RecordsSignalRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 16);
+  messageDesc(file_almanac_v1_records, 17);
 
 /**
  * RecordsSignalResponse is the response to RecordsSignalRequest.
@@ -802,7 +873,7 @@ export type RecordsSignalResponse = Message<"almanac.v1.RecordsSignalResponse"> 
  * Use `create(RecordsSignalResponseSchema)` to create a new message.
  */
 export const RecordsSignalResponseSchema: GenMessage<RecordsSignalResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 17);
+  messageDesc(file_almanac_v1_records, 18);
 
 /**
  * RecordAction is the kind of a write.
@@ -1045,6 +1116,179 @@ export const JobStatusSchema: GenEnum<JobStatus> = /*@__PURE__*/
   enumDesc(file_almanac_v1_records, 2);
 
 /**
+ * AttemptOutcome is how an attempt ended.
+ *
+ * @generated from enum almanac.v1.AttemptOutcome
+ */
+export enum AttemptOutcome {
+  /**
+   * Not used.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * The attempt has not ended.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_RUNNING = 1;
+   */
+  RUNNING = 1,
+
+  /**
+   * The worker has finished the job.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_SUCCEEDED = 2;
+   */
+  SUCCEEDED = 2,
+
+  /**
+   * The worker has reported a failure.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_FAILED = 3;
+   */
+  FAILED = 3,
+
+  /**
+   * The ack deadline has passed without an answer, as after the crash of a worker that polls.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_MISSED_DEADLINE = 4;
+   */
+  MISSED_DEADLINE = 4,
+
+  /**
+   * The worker's stream has broken without an answer, as after a crash.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_LOST = 5;
+   */
+  LOST = 5,
+
+  /**
+   * The worker has postponed the job, or the job has begun to sleep or wait.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_SNOOZED = 6;
+   */
+  SNOOZED = 6,
+
+  /**
+   * The job was cancelled.
+   *
+   * @generated from enum value: ATTEMPT_OUTCOME_CANCELLED = 7;
+   */
+  CANCELLED = 7,
+}
+
+/**
+ * Describes the enum almanac.v1.AttemptOutcome.
+ */
+export const AttemptOutcomeSchema: GenEnum<AttemptOutcome> = /*@__PURE__*/
+  enumDesc(file_almanac_v1_records, 3);
+
+/**
+ * WaitReason says why an unfinished job is not running. If several reasons apply, it is the first.
+ *
+ * @generated from enum almanac.v1.WaitReason
+ */
+export enum WaitReason {
+  /**
+   * The job is running or has ended, or the reason is unknown.
+   *
+   * @generated from enum value: WAIT_REASON_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * The job is not due yet; see JobRecord.next_ms.
+   *
+   * @generated from enum value: WAIT_REASON_DUE_TIME = 1;
+   */
+  DUE_TIME = 1,
+
+  /**
+   * The job has failed, and the time of its next attempt has not come.
+   *
+   * @generated from enum value: WAIT_REASON_BACKOFF = 2;
+   */
+  BACKOFF = 2,
+
+  /**
+   * The job sleeps, waits for a signal or for children, or was snoozed.
+   *
+   * @generated from enum value: WAIT_REASON_SNOOZE = 3;
+   */
+  SNOOZE = 3,
+
+  /**
+   * The group is paused.
+   *
+   * @generated from enum value: WAIT_REASON_PAUSE = 4;
+   */
+  PAUSE = 4,
+
+  /**
+   * A dead job blocks the job's ordering key.
+   *
+   * @generated from enum value: WAIT_REASON_DEAD_KEY = 5;
+   */
+  DEAD_KEY = 5,
+
+  /**
+   * No member is connected.
+   *
+   * @generated from enum value: WAIT_REASON_NO_WORKER = 6;
+   */
+  NO_WORKER = 6,
+
+  /**
+   * Other jobs with the same ordering key come first, or use up GroupPolicy.key_in_flight.
+   *
+   * @generated from enum value: WAIT_REASON_KEY = 7;
+   */
+  KEY = 7,
+
+  /**
+   * An earlier job with the same message ID is still running.
+   *
+   * @generated from enum value: WAIT_REASON_SAME_ID = 8;
+   */
+  SAME_ID = 8,
+
+  /**
+   * The group has reached GroupPolicy.rate_events.
+   *
+   * @generated from enum value: WAIT_REASON_RATE_LIMIT = 9;
+   */
+  RATE_LIMIT = 9,
+
+  /**
+   * The group has reached GroupPolicy.max_in_flight.
+   *
+   * @generated from enum value: WAIT_REASON_CONCURRENCY_LIMIT = 10;
+   */
+  CONCURRENCY_LIMIT = 10,
+
+  /**
+   * The group's window or retry list is full, or the node lacks memory; see GroupState.
+   *
+   * @generated from enum value: WAIT_REASON_CAPACITY = 11;
+   */
+  CAPACITY = 11,
+
+  /**
+   * The members are busy with other jobs.
+   *
+   * @generated from enum value: WAIT_REASON_BUSY_WORKERS = 12;
+   */
+  BUSY_WORKERS = 12,
+}
+
+/**
+ * Describes the enum almanac.v1.WaitReason.
+ */
+export const WaitReasonSchema: GenEnum<WaitReason> = /*@__PURE__*/
+  enumDesc(file_almanac_v1_records, 4);
+
+/**
  * StepState is the kind and state of a JobStep.
  *
  * @generated from enum almanac.v1.StepState
@@ -1104,7 +1348,7 @@ export enum StepState {
  * Describes the enum almanac.v1.StepState.
  */
 export const StepStateSchema: GenEnum<StepState> = /*@__PURE__*/
-  enumDesc(file_almanac_v1_records, 3);
+  enumDesc(file_almanac_v1_records, 5);
 
 /**
  * Records stores and reads the steps, signals, progress and results of jobs. A job's first write
