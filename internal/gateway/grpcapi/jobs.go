@@ -38,7 +38,7 @@ type Jobs interface {
 
 // jobsServer is the Jobs service.
 type jobsServer struct {
-	almanacv1.UnsafeJobsServer
+	almanacv1.UnimplementedJobsServer
 	*errorEncoder
 	jobs   Jobs
 	memory *admission.MemoryLimiter
