@@ -69,5 +69,6 @@ def tasks(node, postgres, relay):
     django.setup()
     for _ in range(2):  # Every deploy repeats it.
         call_command("migrate")
-    with relay(), running(sys.executable, "-m", "django", "almanac_worker", "--concurrency=1", "--processes=1"):
+    options = "--queues=urgent=4,default=1", "--concurrency=1", "--processes=1"
+    with relay(), running(sys.executable, "-m", "django", "almanac_worker", *options):
         yield importlib.import_module("shop.tasks")

@@ -73,6 +73,26 @@ def test_retries_send_signals_and_keep_the_last_error(tasks):
     assert finished(tasks.fail_until.enqueue()).errors[0].exception_class is GiveUp
 
 
+def test_retry_chooses_its_delay_and_keeps_the_class_of_its_cause(node, tasks):
+    result = tasks.throttled.enqueue()
+    until(lambda: result.refresh() or result.errors)
+    assert (result.status, result.errors[0].exception_class) == ("READY", LookupError)
+    assert default_task_backend.handle(result.id).info().next_run - node.now() > timedelta(hours=23)
+    default_task_backend.handle(result.id).cancel()
+
+
+def test_expires_of_the_settings_is_the_default_of_an_enqueue(node, tasks):
+    queue, _, id = tasks.urgent_only.enqueue().id.partition(":")
+    assert node.client.get_event(queue, id=id).headers["almanac-expires-ms"] == b"60000"
+
+
+def test_expires_is_refused_before_the_commit_in_an_old_cluster(tasks, monkeypatch):
+    monkeypatch.setattr("almanac._transport.levels._JOB_CONTROL_LEVEL", 99)
+    monkeypatch.setattr(api, "LevelRequest", lambda at_least=0, new=api.LevelRequest: new())  # The node would wait.
+    with transaction.atomic(), pytest.raises(AlmanacError, match="`expires` needs feature level"):
+        tasks.urgent_only.enqueue()
+
+
 def test_receivers_know_whether_a_failure_is_the_last(tasks):
     exhausted = finished(tasks.fail_until.enqueue(3))
     invalid = finished(tasks.fail_until.enqueue())
@@ -507,6 +527,8 @@ def test_wrong_settings_get_clear_errors(tasks):
         tasks.add.using(priority=1)
     with pytest.raises(CommandError, match="--queues"):
         call_command("almanac_worker", "--queues=missing")
+    with pytest.raises(CommandError, match="must have a weight, or none"):
+        call_command("almanac_worker", "--queues=urgent=4,default")
 
 
 @pytest.fixture

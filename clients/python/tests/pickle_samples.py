@@ -49,6 +49,16 @@ def public_samples() -> list[object]:
             almanac.ListedJob("id", b"", "t", "dead", b"{}", {}, time, ref, "q/id", 1, 1, "no", None, time, False),
             almanac.NewEvent(id="id", unique="unfinished"),
         ]
+    if hasattr(almanac, "Retry"):  # since 0.6.0
+        attempt = almanac.JobAttempt(time, time, "host:17", "failed", "no")
+        samples += [
+            attempt,
+            almanac.JobError("cancelled", expired=True),
+            almanac.JobInfo("backoff", None, None, "no", 1, time, None, attempts=(attempt,), waits_for="backoff"),
+            almanac.JobsChanged(2, {}, cancelling=1),
+            almanac.QueueStats(1, 2, 3, 4, 5, timedelta(seconds=6), True, 7, 0.5, 8),
+            almanac.Retry(timedelta(minutes=5)),
+        ]
     return samples
 
 

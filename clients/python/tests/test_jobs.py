@@ -81,16 +81,48 @@ def test_change_adds_up_its_batches_and_reports_them_after_an_error(proxy, proxi
 
 @pytest.mark.parametrize(
     "selector",
-    [{"state": []}, {"state": None}, {"state": ""}, {"state": "unspecified"}, {"state": "dead", "task": ""}],
+    [
+        *({"state": state} for state in ([], None, "", "unspecified")),
+        *({"state": "dead", "key": key} for key in (None, "", b"")),
+        {"state": "dead", "task": ""},
+    ],
 )
 def test_empty_selector_never_means_everything(proxy, proxied, name, selector):
     jobs = proxied.queue(name).jobs
-    for call in jobs.count, jobs.retry, jobs.delete, lambda **selector: list(jobs.list(**selector)):
+    for call in jobs.count, jobs.retry, jobs.cancel, jobs.delete, lambda **selector: list(jobs.list(**selector)):
         with pytest.raises(ValueError, match="must be"):
             call(**selector)
+    with pytest.raises(ValueError, match="must be"):
+        jobs.cancel(state="dead", task=None)
     assert not proxy.requests
 
 
-def test_missing_queue_is_not_created(almanac, name):
+def test_missing_queue_has_no_jobs_and_is_not_created(almanac, name):
+    jobs = almanac.queue(name).jobs
+    assert jobs.count(state="dead") == 0
+    assert list(jobs.list(state="dead")) == []
+    for change in jobs.retry, jobs.cancel, jobs.delete:
+        assert change(state="dead") == JobsChanged(0, {})
     with pytest.raises(AlmanacError, match=r"^not_found"):
-        almanac.queue(name).jobs.count(state="dead")
+        almanac.call(api.Events.DescribeTopic, api.DescribeTopicRequest(name=name))
+
+
+def test_cancel_selects_by_task_and_key(almanac, name):
+    queue = almanac.queue(name)
+    for task, key in ("mail", "ada"), ("mail", "ada"), ("mail", "bob"), ("mail", None), ("sms", "ada"):
+        queue.reference(task).using(key=key, delay=3600).enqueue()
+    assert queue.jobs.count(state="pending", key="ada") == 3
+    assert queue.jobs.cancel(state="pending", task="mail", key="ada") == JobsChanged(2, {})
+    assert [job.task for job in queue.jobs.list(state="pending", key=b"ada")] == ["sms"]
+    assert queue.jobs.count(state="pending") == 3
+
+
+@pytest.mark.parametrize(("force", "result"), [(False, JobsChanged(0, {}, cancelling=1)), (True, JobsChanged(1, {}))])
+def test_cancel_lets_workflows_clean_up_unless_it_is_forced(almanac, name, until, force, result):
+    queue = almanac.queue(name)
+    sleeper = queue.workflow(name="sleeper")(lambda flow: flow.sleep("long", 3600))
+    with almanac.start_serving([queue]):
+        handle = sleeper.enqueue()
+        until(lambda: handle.info().status == "snoozed")
+        assert queue.jobs.cancel(state="snoozed", force=force) == result
+        error_of(handle, "cancelled")

@@ -57,6 +57,45 @@ def test_request_for_the_time_does_not_check_the_level_again(proxy, proxied, nam
     assert asked_levels(proxy) == [9, 0]
 
 
+@pytest.mark.parametrize("option", ["attempts", "expires"])
+def test_limits_of_a_job_are_refused_below_level_10(proxy, proxied, name, option):
+    report_level(proxy, 9)
+    queue = proxied.queue(name)
+    task = queue.reference("t", workflow=True).using(**{option: 5})
+    for call in (
+        task.enqueue,
+        lambda: queue.enqueue_many([task.prepare()]),
+        lambda: proxied.transaction(lambda tx: task.using(transaction=tx).enqueue()),
+        lambda: task.using(id="a").signal_or_start("s", None),
+    ):
+        with pytest.raises(AlmanacError, match=f"`{option}` needs feature level 10.*cluster finalize"):
+            call()
+    assert not proxy.bodies("Publish") + proxy.bodies("Commit")
+    report_level(proxy, 10)
+    assert task.enqueue().duplicate is False
+
+
+def test_stats_and_expiring_cron_rules_are_refused_below_level_10(proxy, proxied, name):
+    report_level(proxy, 9)
+    queue = proxied.queue(name)
+    queue.task(name="tick", cron="@daily", expires=60)(lambda: None)
+    for call in queue.stats, queue.sync:
+        with pytest.raises(AlmanacError, match="needs feature level 10"):
+            call()
+
+
+def test_refused_job_does_not_fail_its_batch(proxy, name):
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint) as client:
+            task = client.queue(name).reference("t")
+            await task.enqueue()
+            return await asyncio.gather(task.using(expires=1).enqueue(), task.enqueue(), return_exceptions=True)
+
+    report_level(proxy, 9)
+    refused, accepted = asyncio.run(main())
+    assert (refused.reason, accepted.duplicate) == ("unimplemented", False)
+
+
 @pytest.fixture
 def level_9_is_new(monkeypatch):
     monkeypatch.setattr(levels, "MIN_LEVEL", 8)

@@ -348,7 +348,7 @@ def test_transaction_that_signals_a_missing_event_fails_its_job(run, topic):
 def test_error_for_a_missing_outcome_names_both_causes(almanac, topic):
     almanac.publish(topic, id="j")
     almanac.start_worker(topic, "g", lambda _: None)
-    with pytest.raises(JobError, match=r"results=True.*expired"):
+    with pytest.raises(JobError, match=r"results=True.*retention"):
         almanac.result(topic, "g", id="j", timeout=TIMEOUT)
 
 

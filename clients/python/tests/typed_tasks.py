@@ -39,6 +39,13 @@ def blocking(almanac: Almanac) -> None:
     assert_type(mail.jobs.count(state=["dead", "backoff"], task="welcome"), int)
     assert_type(next(mail.jobs.list(state="dead")), ListedJob)
     assert_type(mail.jobs.retry(state="dead"), JobsChanged)
+    assert_type(mail.jobs.cancel(state="pending", key="ada").cancelling, int)
+    mail.jobs.cancel(state="pending", key=None)  # type: ignore[arg-type]
+    assert_type(mail.stats().ready, int)
+    mail.set_limits(max_in_flihgt=1)  # type: ignore[call-arg]
+    welcome.using(attempts=1, expires=60)
+    almanac.serve([(mail, 4), (almanac.queue("reports"), 0.5)])
+    almanac.serve({mail: 4})
     mail.jobs.delete(task="welcome")  # type: ignore[call-arg]
     mail.jobs.delete(state="pending")  # type: ignore[arg-type]
 

@@ -24,6 +24,8 @@ TASKS = {
             "TASKS": {
                 "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.step_in_atomic": {"attempts": 2, "backoff": 0.001},
+                "shop.tasks.throttled": {"attempts": 2, "backoff": 0.001},
+                "shop.tasks.urgent_only": {"expires": 60},
                 "shop.tasks.tick": {"cron": "@daily", "overlap": False},
                 "shop.workflows.order": {"attempts": 2, "backoff": 0.001},
                 "shop.workflows.audit": {"cron": "@yearly"},

@@ -9,7 +9,7 @@ from django.dispatch import receiver
 from django.tasks import default_task_backend, task
 from django.tasks.signals import task_enqueued, task_finished, task_started
 
-from almanac import Snooze
+from almanac import Retry, Snooze
 from almanac.django import workflow
 
 if TYPE_CHECKING:
@@ -86,6 +86,16 @@ async def snooze_in_task_group():
 
     async with asyncio.TaskGroup() as group:
         group.create_task(snooze_once())
+
+
+@task
+def throttled():
+    raise Retry(86_400) from LookupError("too many requests")
+
+
+@task
+def urgent_only():
+    return "in time"
 
 
 @workflow

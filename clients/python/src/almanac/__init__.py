@@ -10,10 +10,10 @@ from almanac._core.changed import JobsChanged
 from almanac._core.errors import AlmanacError, Refusal, UnknownOutcomeError
 from almanac._core.published import EventRef, Published
 from almanac._core.values import quote
-from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
+from almanac._core.verdicts import GiveUp, JobLost, Retry, Snooze, Suspended
 from almanac._events.events import Event, NewEvent, Schedule
 from almanac._events.job import Job
-from almanac._events.records import JobError, JobInfo
+from almanac._events.records import JobAttempt, JobError, JobInfo
 from almanac._keys.keys import Change, Entry
 from almanac._pickles import accept_released_pickles as _accept_released_pickles
 from almanac._pickles import use_public_module as _use_public_module
@@ -21,6 +21,7 @@ from almanac._steps.async_job import AsyncJob
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.jobs import AsyncJobs, ListedJob
 from almanac._tasks.queue import AsyncQueue
+from almanac._tasks.stats import QueueStats
 from almanac._tasks.task import AsyncTask, Call
 from almanac._transactions.transaction import AsyncTransaction, PendingPublish
 from almanac._worker.worker import AsyncWorker
@@ -50,6 +51,7 @@ __all__ = [
     "GiveUp",
     "Handle",
     "Job",
+    "JobAttempt",
     "JobError",
     "JobInfo",
     "JobLost",
@@ -60,7 +62,9 @@ __all__ = [
     "PendingPublish",
     "Published",
     "Queue",
+    "QueueStats",
     "Refusal",
+    "Retry",
     "Schedule",
     "Signal",
     "Snooze",

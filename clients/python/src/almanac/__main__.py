@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from almanac import Almanac, AlmanacError, AsyncAlmanac, _processes
 from almanac._blocking import bridge
 from almanac._exit import bounded_exit
+from almanac._tasks.weights import join_weights
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -68,21 +69,23 @@ def _sync(client: Almanac | AsyncAlmanac, names: Sequence[str], *, prune: bool) 
         bridge.run(_core(client).queue(name).sync(prune=prune))
 
 
-def _serve(client: Almanac | AsyncAlmanac, names: Sequence[str], options: argparse.Namespace) -> None:
+def _serve(
+    client: Almanac | AsyncAlmanac, names: Sequence[str], weights: Sequence[float], options: argparse.Namespace
+) -> None:
     logging.getLogger("almanac").info("The worker serves %s", ", ".join(names))
     if isinstance(client, Almanac):
-        client.serve(
-            [client.queue(name) for name in names], concurrency=options.concurrency, stop_timeout=options.stop_timeout
-        )
+        queues = join_weights([client.queue(name) for name in names], weights)
+        client.serve(queues, concurrency=options.concurrency, stop_timeout=options.stop_timeout)
     else:
-        asyncio.run(_serve_async(client, names, options))
+        asyncio.run(_serve_async(client, names, weights, options))
 
 
-async def _serve_async(client: AsyncAlmanac, names: Sequence[str], options: argparse.Namespace) -> None:
+async def _serve_async(
+    client: AsyncAlmanac, names: Sequence[str], weights: Sequence[float], options: argparse.Namespace
+) -> None:
+    queues = join_weights([client.queue(name) for name in names], weights)
     with bounded_exit():  # `asyncio.run` itself waits for abandoned tasks and their threads.
-        await client.serve(
-            [client.queue(name) for name in names], concurrency=options.concurrency, stop_timeout=options.stop_timeout
-        )
+        await client.serve(queues, concurrency=options.concurrency, stop_timeout=options.stop_timeout)
 
 
 def _main() -> None:
@@ -95,13 +98,17 @@ def _main() -> None:
         _sync(client, _queues_to_sync(client, options.queues), prune=options.prune)
         return
     declared = _queues_with_tasks(client)
-    names = options.queues or declared
+    try:
+        names, weights = _processes.parse_queues(options.queues)
+    except ValueError as error:
+        sys.exit(f"almanac: --queues: {error}")
+    names = names or declared
     if len(set(names).intersection(declared)) < len(names):
         sys.exit(f"almanac: --queues must name distinct queues with tasks: {', '.join(declared)}")
     _processes.run(
         options.processes,
         queues=[_core(client).queue(name)._spec for name in names],
-        serve=lambda: _serve(client, names, options),
+        serve=lambda: _serve(client, names, weights, options),
     )
 
 

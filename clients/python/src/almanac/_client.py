@@ -68,6 +68,7 @@ from almanac._tasks import serve
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import QueueOptions, QueueSpec
+from almanac._tasks.weights import Served, split_weights
 from almanac._transactions import transaction
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._transport import http
@@ -199,7 +200,7 @@ class AsyncAlmanac:
 
     async def serve(
         self,
-        queues: Sequence[AsyncQueue],
+        queues: Served[AsyncQueue],
         *,
         concurrency: int = 10,
         name: str | None = None,
@@ -216,18 +217,23 @@ class AsyncAlmanac:
 
     def start_serving(
         self,
-        queues: Sequence[AsyncQueue],
+        queues: Served[AsyncQueue],
         *,
         concurrency: int = 10,
         name: str | None = None,
         stop_timeout: Duration | None = None,
     ) -> AsyncWorker:
-        """Run tasks in the background. A free slot takes a job of the first queue that has one."""
-        specs = [queue._spec for queue in queues]
+        """Run tasks in the background. A free slot takes a job of the first queue that has one.
+
+        With weights, as in `[(events, 4), (reports, 1)]`, the queues that have a backlog start jobs
+        in that proportion instead.
+        """
+        plain, weights = split_weights(queues)
+        specs = [queue._spec for queue in plain]
         serve.check_queues(self, specs)
         isolated = Frameworks().call_async
         sources = [serve.source(spec, partial(isolated, partial(serve.run_async, spec))) for spec in specs]
-        return self._start_worker(sources, concurrency, name, stop_timeout)
+        return self._start_worker(sources, concurrency, name, stop_timeout, weights)
 
     # Keys
 
@@ -517,7 +523,7 @@ class AsyncAlmanac:
         id: MessageId | None = None,
         key: Key | None = None,
     ) -> JobInfo:
-        """Return a job's status and progress."""
+        """Return a job's status, progress and attempts, and why it waits."""
         request = api.RecordsDescribeRequest(topic=topic, group=group, event=encode_ref(ref, id, key))
         return records.decode_info((await self._session.call(api.Records.Describe, request)).record)
 
@@ -708,6 +714,7 @@ class AsyncAlmanac:
 
     async def _publish(self, topic: str, new: NewEvent) -> Published:
         event, state = encode_event(new, self._keyspace), self._state
+        await state.session.check_features(event)  # A refusal must not fail the other events of its batch.
         if topic not in state.publishers:
             send = partial(publisher.publish, state.session, topic)
             state.publishers[topic] = Batcher(send, state.session.timeout, state.session.writes.batch_bytes)
@@ -730,12 +737,17 @@ class AsyncAlmanac:
         return records.decode_result(await state.pollers[topic, group].wait(event))
 
     def _start_worker(
-        self, sources: Sequence[Source], concurrency: int, name: str | None, stop_timeout: Duration | None
+        self,
+        sources: Sequence[Source],
+        concurrency: int,
+        name: str | None,
+        stop_timeout: Duration | None,
+        weights: Sequence[float] = (),
     ) -> AsyncWorker:
         state = self._state
         if not state.accepts_workers:
             raise AlmanacError("closed", "the client is closed")
-        worker = AsyncWorker(state.session, self._keyspace, sources, concurrency, name, stop_timeout)
+        worker = AsyncWorker(state.session, self._keyspace, sources, concurrency, name, stop_timeout, weights)
         state.workers.add(worker)
         worker._task.add_done_callback(state.on_worker_end)
         return worker

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from almanac._core.changed import JobsChanged
 from almanac._core.errors import AlmanacError, EndpointError, NotSentError, ProxyError, Refusal, UnknownOutcomeError
 from almanac._core.published import EventRef, Published
 from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
@@ -26,7 +27,7 @@ _FORMER_MODULES: dict[str, list[type]] = {
     "almanac._task": [Call],
     "almanac._transaction": [PendingPublish],
 }
-_CLASSES_WITH_NEW_FIELDS: list[Any] = [Call, JobInfo, Schedule]
+_CLASSES_WITH_NEW_FIELDS: list[Any] = [Call, JobInfo, JobsChanged, Schedule]
 
 
 def use_public_module(exports: Iterable[object]) -> None:

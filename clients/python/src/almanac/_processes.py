@@ -12,11 +12,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Any
 
 from almanac._blocking import bridge
 from almanac._core.errors import AlmanacError
 from almanac._tasks.serve import check_queues
 from almanac._tasks.settings import QueueSpec
+from almanac._tasks.weights import split_weights
 from almanac._worker.feed import is_refusal, retry_setup
 from almanac._worker.signals import stop_workers
 
@@ -35,7 +37,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--queues",
         type=lambda text: text.split(","),
         metavar="A,B",
-        help="the queues to serve, the most urgent first (default: all, in the order of their declaration)",
+        help="the queues to serve, the most urgent first, or with weights, as in events=4,reports=1 "
+        "(default: all, in the order of their declaration)",
     )
     parser.add_argument("--concurrency", type=_count, default=10, metavar="N", help="jobs per process (default: 10)")
     parser.add_argument("--processes", type=_count, metavar="N", help="run N processes, and restart those that end")
@@ -45,6 +48,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="SECONDS",
         help="after a signal, interrupt the jobs that run for longer, and return them to their queue (default: wait)",
     )
+
+
+def parse_queues(entries: Sequence[str] | None) -> tuple[list[str], list[float]]:
+    """Return the names and the weights, if any, of `--queues`, or raise ValueError."""
+    parsed: list[Any] = [_parse_queue(entry) for entry in entries or ()]
+    return split_weights(parsed)
+
+
+def _parse_queue(entry: str) -> str | tuple[str, float]:
+    name, _, weight = entry.rpartition("=")
+    try:
+        return (name, float(weight)) if name else entry
+    except ValueError:
+        raise ValueError(f"the weight in {entry!r} must be a number, as in events=4") from None
 
 
 def _seconds(text: str) -> float:

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import threading
 import time
-from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
 from datetime import datetime
@@ -33,6 +32,7 @@ from almanac._core.values import Duration, Key, MessageId, decode_time, duration
 from almanac._events.address import Address
 from almanac._tasks.format import GROUP
 from almanac._tasks.serve import check_queues
+from almanac._tasks.weights import Served, split_weights
 
 __all__ = ["DevNode"]
 
@@ -112,23 +112,24 @@ class DevNode:
         self._cleanup.callback(lambda: bridge.run(core.close()))
 
     @overload
-    def serve(self, queues: Sequence[Queue], *, concurrency: int = 10) -> Worker: ...
+    def serve(self, queues: Served[Queue], *, concurrency: int = 10) -> Worker: ...
     @overload
-    def serve(self, queues: Sequence[AsyncQueue], *, concurrency: int = 10) -> AsyncWorker: ...
-    def serve(self, queues: Sequence[Any], *, concurrency: int = 10) -> Worker | AsyncWorker:
+    def serve(self, queues: Served[AsyncQueue], *, concurrency: int = 10) -> AsyncWorker: ...
+    def serve(self, queues: Served[Any], *, concurrency: int = 10) -> Worker | AsyncWorker:
         """Attach the client that has declared the queues, apply their rules, and start a worker.
 
         A blocking worker stops with the node. Use one for asyncio in `async with`.
         """
-        if not queues:
+        plain, _ = split_weights(queues)
+        if not plain:
             raise ValueError("a worker needs at least one queue")
-        core: AsyncAlmanac = queues[0]._spec.client
-        specs = [queue._spec for queue in queues]
+        core: AsyncAlmanac = plain[0]._spec.client
+        specs = [queue._spec for queue in plain]
         check_queues(core, specs)
         self.attach(core)
         for spec in specs:  # The test may advance the time at once, and expect a cron rule to run.
             bridge.run(spec.sync())
-        if isinstance(queues[0], AsyncQueue):
+        if isinstance(plain[0], AsyncQueue):
             return core.start_serving(queues, concurrency=concurrency)
         return start_serving(core, queues, concurrency, None, None)
 

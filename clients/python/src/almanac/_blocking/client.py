@@ -24,6 +24,7 @@ from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
 from almanac._tasks.settings import QueueOptions, QueueSpec
+from almanac._tasks.weights import Served, split_weights
 from almanac._transport.http import TLS
 from almanac._worker import signals
 from almanac._worker.answer import HandlerFailure
@@ -231,7 +232,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
 
     def serve(
         self,
-        queues: Sequence[Queue],
+        queues: Served[Queue],
         *,
         concurrency: int = 10,
         name: str | None = None,
@@ -248,25 +249,30 @@ class Almanac(Wrapper[AsyncAlmanac]):
 
     def start_serving(
         self,
-        queues: Sequence[Queue],
+        queues: Served[Queue],
         *,
         concurrency: int = 10,
         name: str | None = None,
         stop_timeout: Duration | None = None,
     ) -> Worker:
-        """Run tasks in the background. A free slot takes a job of the first queue that has one."""
+        """Run tasks in the background. A free slot takes a job of the first queue that has one.
+
+        With weights, as in `[(events, 4), (reports, 1)]`, the queues that have a backlog start jobs
+        in that proportion instead.
+        """
         return start_serving(self._async, queues, concurrency, name, stop_timeout)
 
 
 def start_serving(
-    client: AsyncAlmanac, queues: Sequence[Queue], concurrency: int, name: str | None, stop_timeout: Duration | None
+    client: AsyncAlmanac, queues: Served[Queue], concurrency: int, name: str | None, stop_timeout: Duration | None
 ) -> Worker:
-    specs = [queue._spec for queue in queues]
+    plain, weights = split_weights(queues)
+    specs = [queue._spec for queue in plain]
     serve.check_queues(client, specs)
 
     def start(on_threads: _OnThreads) -> AsyncWorker:
         sources = [serve.source(spec, on_threads(partial(_run_task, spec))) for spec in specs]
-        return client._start_worker(sources, concurrency, name, stop_timeout)
+        return client._start_worker(sources, concurrency, name, stop_timeout, weights)
 
     return run(_start(start, ThreadPool(concurrency, "almanac-tasks", finish_at_exit=False)))
 

@@ -13,4 +13,5 @@ class Jobs(Wrapper[AsyncJobs]):
     count = blocking(AsyncJobs.count)
     list = iterating(AsyncJobs.list, step=32)
     retry = blocking(AsyncJobs.retry)
+    cancel = blocking(AsyncJobs.cancel)
     delete = blocking(AsyncJobs.delete)

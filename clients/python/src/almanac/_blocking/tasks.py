@@ -140,10 +140,14 @@ class Queue(Wrapper[AsyncQueue]):
         self._spec = queue._spec
 
     sync = blocking(AsyncQueue.sync)
+    stats = blocking(AsyncQueue.stats)
+    pause = blocking(AsyncQueue.pause)
+    resume = blocking(AsyncQueue.resume)
+    set_limits = blocking(AsyncQueue.set_limits)
 
     @property
     def jobs(self) -> Jobs:
-        """Counts, lists, retries and deletes the queue's jobs."""
+        """Counts, lists, retries, cancels and deletes the queue's jobs."""
         return Jobs(self._async.jobs)
 
     @overload

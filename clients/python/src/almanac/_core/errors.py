@@ -32,7 +32,7 @@ class AlmanacError(Exception):
     results: Sequence["Published | AlmanacError"] = ()
     """The result of each event, if the events of a `publish_many` had results of their own."""
     changed: JobsChanged | None = None
-    """What a failed `retry` or `delete` of a queue's jobs is known to have done."""
+    """What a failed `retry`, `cancel` or `delete` of a queue's jobs is known to have done."""
 
     def __init__(self, reason: str, message: str, remedy: str = "") -> None:
         super().__init__(reason, message, remedy)

@@ -103,7 +103,7 @@ class Job(HasPayload):
 
     @property
     def last_attempt(self) -> bool:
-        """Whether a failure now would make the job dead, because its task has no attempts left.
+        """Whether a failure now would make the job dead, because it has no attempts left.
 
         Once middleware has caught an error, it says whether that error makes the job dead. It is
         then true after `GiveUp`, and false after `Snooze`. A job that dies of crashes reaches no

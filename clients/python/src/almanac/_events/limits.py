@@ -1,7 +1,7 @@
 """The limits of a job that its worker enforces, because they can differ within a group."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 MAX_DELAY_MS = 365 * 86_400_000
 
@@ -12,6 +12,10 @@ class Limits:
     attempts: int | None = None
     backoff_ms: int = 0  # 0 leaves the delay to the group
     max_backoff_ms: int = 0
+    declared_attempts: int = 0  # the task's number, if the job has its own
+
+    def with_attempts(self, own: int | None) -> "Limits":
+        return replace(self, attempts=own, declared_attempts=self.attempts or 0) if own else self
 
     def exhausted(self, failures: int) -> bool:
         return self.attempts is not None and failures >= self.attempts

@@ -20,6 +20,21 @@ JobStatus = Literal[
     "pending", "ready", "running", "backoff", "snoozed", "succeeded", "dead", "cancelled", "finished", "unknown"
 ]
 SignalOutcome = Literal["sent", "duplicate"]
+AttemptOutcome = Literal["running", "succeeded", "failed", "missed_deadline", "lost", "snoozed", "cancelled"]
+WaitReason = Literal[
+    "due_time",
+    "backoff",
+    "snooze",
+    "pause",
+    "dead_key",
+    "no_worker",
+    "key",
+    "same_id",
+    "rate_limit",
+    "concurrency_limit",
+    "capacity",
+    "busy_workers",
+]
 
 MAX_VALUE_BYTES = 256 * 1024
 _MAX_NAME_BYTES = 256
@@ -27,6 +42,8 @@ _MAX_PROGRESS_BYTES = 4096
 _OVER_LIMIT = "_almanac_over_limit"
 
 STATUSES: dict[int, JobStatus] = enum_names("JOB_STATUS_")
+_ATTEMPT_OUTCOMES: dict[int, AttemptOutcome] = enum_names("ATTEMPT_OUTCOME_")
+_WAIT_REASONS: dict[int, WaitReason] = enum_names("WAIT_REASON_")
 _SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
     api.RECORD_OUTCOME_DONE: "sent",
     api.RECORD_OUTCOME_DUPLICATE: "duplicate",
@@ -34,28 +51,46 @@ _SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
 _EXPLANATIONS = {
     "dead": "the job is dead",
     "cancelled": "the job was cancelled",
-    "finished": "the job has no stored outcome: its worker lacks results=True, or it was skipped, purged or expired",
+    "finished": "the job has no stored outcome: its worker lacks results=True, or it was skipped, purged or past retention",
     "succeeded": "the child has succeeded, but its result is too large for its parent to store",
-    "unknown": "the job has not been published, or has expired",
+    "unknown": "the job has not been published, or its retention is over",
 }
+_EXPIRED = "the job has expired before its next attempt could start"
 
 
 class JobError(AlmanacError):
     """A job has ended without a result. The reason is `no_result`."""
 
-    def __init__(self, status: JobStatus, error: str = "") -> None:
-        super().__init__("no_result", _EXPLANATIONS.get(status, status) + (f": {error}" if error else ""))
+    def __init__(self, status: JobStatus, error: str = "", *, expired: bool = False) -> None:
+        explanation = _EXPIRED if expired else _EXPLANATIONS.get(status, status)
+        super().__init__("no_result", explanation + (f": {error}" if error else ""))
         self.args = status, error  # Copying and pickling pass them to the constructor.
         self.status = status
         """`dead`, `cancelled`, `finished`, `unknown`, or for an oversized child, `succeeded`."""
         self.error = error
         """The last error of a dead job."""
+        self.expired = expired
+        """Whether the status is `cancelled` because of the job's `expires`."""
         self.job = ""
         """The string of the job's handle, if that has raised the error."""
 
     def __str__(self) -> str:
         first, newline, rest = super().__str__().partition("\n")
         return first + (f" (job {self.job})" if self.job else "") + newline + rest
+
+
+@dataclass(frozen=True, slots=True)
+class JobAttempt:
+    """One delivery of a job to a worker."""
+
+    started: datetime | None
+    """It is None if the cluster does not know the time."""
+    ended: datetime | None
+    """It is None while the attempt runs."""
+    worker: str
+    """The worker's name, which by default is `host:pid`; empty if it is not known."""
+    outcome: AttemptOutcome
+    error: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +109,12 @@ class JobInfo:
     ended: datetime | None
     cancelling: bool = False
     """Whether the job is a workflow that was asked to cancel, and has not ended yet."""
+    attempts: tuple[JobAttempt, ...] = ()
+    """The latest ten failed attempts and the last attempt, the oldest first."""
+    waits_for: WaitReason | None = None
+    """Why an unfinished job is not running."""
+    expired: bool = False
+    """Whether the status is `cancelled` because of the job's `expires`."""
 
 
 def over_limit(error: E) -> E:
@@ -144,7 +185,7 @@ def encode_signal(topic: str, event: api.EventRef, name: str, value: object) -> 
 def decode_result(record: api.JobRecord) -> Any:
     """Return the result of a job that has ended, or raise `JobError`."""
     if record.status != api.JOB_STATUS_SUCCEEDED:
-        raise JobError(STATUSES[record.status], record.error)
+        raise JobError(STATUSES[record.status], record.error, expired=record.expired)
     if not record.HasField("result"):  # Its worker stores no results.
         raise JobError("finished")
     return decode(record.result)
@@ -160,4 +201,17 @@ def decode_info(record: api.JobRecord) -> JobInfo:
         next_run=decode_time(record.next_ms) if record.next_ms else None,
         ended=decode_time(record.ended_ms) if record.ended_ms else None,
         cancelling=record.cancelling,
+        attempts=tuple(map(_decode_attempt, record.attempts)),
+        waits_for=_WAIT_REASONS.get(record.waits_for) if record.waits_for else None,
+        expired=record.expired,
+    )
+
+
+def _decode_attempt(attempt: api.JobAttempt) -> JobAttempt:
+    return JobAttempt(
+        started=decode_time(attempt.started_ms) if attempt.started_ms else None,
+        ended=decode_time(attempt.ended_ms) if attempt.ended_ms else None,
+        worker=attempt.worker,
+        outcome=_ATTEMPT_OUTCOMES[attempt.outcome],
+        error=attempt.error,
     )

@@ -62,7 +62,7 @@ class AsyncHandle(Generic[R]):
         return result
 
     async def info(self) -> JobInfo:
-        """Return the job's status and progress."""
+        """Return the job's status, progress and attempts, and why it waits."""
         try:
             return await self._client.get_job(self._job.queue, GROUP, id=self.id, key=self._job.key)
         except AlmanacError as error:

@@ -1,26 +1,30 @@
-"""Counts, lists, retries and deletes the jobs of a queue."""
+"""Counts, lists, retries, cancels and deletes the jobs of a queue."""
 
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal, get_args
+from types import EllipsisType
+from typing import Literal, TypeVar, get_args
 
 from almanac import api
 from almanac._core.changed import JobsChanged
 from almanac._core.errors import AlmanacError
 from almanac._core.published import EventRef
-from almanac._core.values import decode_headers, decode_time, encode_headers
+from almanac._core.values import Key, decode_headers, decode_time, encode_headers, encode_key
 from almanac._events.address import Address
 from almanac._events.events import HasPayload, enum_names
 from almanac._events.job import WORKFLOW_PREFIX
+from almanac._method import Method, Response
 from almanac._tasks.backend import Backend
 from almanac._tasks.format import GROUP
 from almanac._transport.retry import Effect
 
 _Retriable = Literal["dead", "backoff", "snoozed"]
 _Countable = Literal["pending", "ready", "running", _Retriable]
-JobState = Literal[_Countable, "succeeded"]
+JobState = Literal[_Countable, "succeeded", "expired"]
+_KeyFilter = Key | EllipsisType
+_Paged = TypeVar("_Paged", api.JobsCountRequest, api.JobsListRequest, api.JobsChangeRequest)
 
 _STATE_NAMES: dict[int, JobState] = enum_names("JOB_STATE_")
 _STATE_NUMBERS: dict[str, int] = {name: number for number, name in _STATE_NAMES.items()}
@@ -48,94 +52,128 @@ class ListedJob(HasPayload):
     next_run: datetime | None
     """When a job that is in backoff or snoozed becomes ready."""
     ended: datetime | None
-    """When the job died or succeeded."""
+    """When the job died, succeeded or expired."""
     cancelling: bool
 
 
 class AsyncJobs:
     """The jobs of a queue. Each call selects those in `state`, which is one state or several.
 
-    `task` narrows that to one task or workflow. `succeeded` can only be listed, and only alone. The
-    calls need the permission to subscribe. They do not create the queue, but fail with `not_found`.
+    `task` narrows that to one task or workflow, and `key` to one ordering key. `succeeded` and
+    `expired` can only be listed, and only alone. A queue that does not exist yet has no jobs, and
+    the calls do not create it.
+
+    After an error of a change, its `changed` counts the completed batches, and another call does
+    the rest.
     """
 
     def __init__(self, client: Backend, queue: str) -> None:
         self._client = client
         self._queue = queue
 
-    async def count(self, *, state: _Countable | Iterable[_Countable], task: str | None = None) -> int:
+    async def count(
+        self, *, state: _Countable | Iterable[_Countable], task: str | None = None, key: _KeyFilter = ...
+    ) -> int:
         """Return the number of selected jobs. The cluster reads all jobs in these states."""
         request = api.JobsCountRequest(
-            topic=self._queue, group=GROUP, selector=_selector(state, task, get_args(_Countable))
+            topic=self._queue, group=GROUP, selector=_selector(state, task, key, get_args(_Countable))
         )
         total = 0
         while True:
-            page = await self._client._session.call(api.Jobs.Count, request, patient=bool(request.token))
+            page = await self._page(api.Jobs.Count, request)
             total += page.count
             if not page.token:
                 return total
             request.token = page.token
 
     async def list(
-        self, *, state: JobState | Iterable[JobState], task: str | None = None
+        self, *, state: JobState | Iterable[JobState], task: str | None = None, key: _KeyFilter = ...
     ) -> AsyncGenerator[ListedJob, None]:
         """Iterate over the selected jobs. One that changes its state may appear twice or never."""
         request = api.JobsListRequest(
-            topic=self._queue, group=GROUP, selector=_selector(state, task, get_args(JobState))
+            topic=self._queue, group=GROUP, selector=_selector(state, task, key, get_args(JobState))
         )
         while True:
-            page = await self._client._session.call(api.Jobs.List, request, patient=bool(request.token))
+            page = await self._page(api.Jobs.List, request)
             for job in page.jobs:
                 yield _decode(self._queue, job)
             if not page.token:
                 return
             request.token = page.token
 
-    async def retry(self, *, state: _Retriable | Iterable[_Retriable], task: str | None = None) -> JobsChanged:
-        """Make the selected jobs ready now. A dead one gets all its attempts again.
+    async def retry(
+        self, *, state: _Retriable | Iterable[_Retriable], task: str | None = None, key: _KeyFilter = ...
+    ) -> JobsChanged:
+        """Make the selected jobs ready now. A dead one gets all its attempts again."""
+        return await self._change(api.JOB_ACTION_RETRY, _selector(state, task, key, get_args(_Retriable)))
 
-        After an error, its `changed` counts the completed batches, and another call does the rest.
+    async def cancel(
+        self,
+        *,
+        state: _Countable | Iterable[_Countable],
+        task: str | EllipsisType = ...,
+        key: _KeyFilter = ...,
+        force: bool = False,
+    ) -> JobsChanged:
+        """Cancel the selected jobs. It also needs the permission to publish.
+
+        A started workflow gets `Cancelled`, and can clean up. `force` ends it at once instead.
         """
-        return await self._change(api.JOB_ACTION_RETRY, _selector(state, task, get_args(_Retriable)))
+        if task is None:
+            raise _invalid_task(task)
+        selector = _selector(state, None if task is ... else task, key, get_args(_Countable))
+        return await self._change(api.JOB_ACTION_CANCEL, selector, force=force)
 
-    async def delete(self, *, state: Literal["dead"], task: str | None = None) -> JobsChanged:
-        """Delete dead jobs, which frees their IDs for unique jobs. Cancel other jobs instead.
+    async def delete(self, *, state: Literal["dead"], task: str | None = None, key: _KeyFilter = ...) -> JobsChanged:
+        """Delete dead jobs, which frees their IDs for unique jobs. Cancel other jobs instead."""
+        return await self._change(api.JOB_ACTION_PURGE, _selector(state, task, key, ["dead"]))
 
-        After an error, its `changed` counts the completed batches, and another call does the rest.
-        """
-        return await self._change(api.JOB_ACTION_PURGE, _selector(state, task, ["dead"]))
-
-    async def _change(self, action: int, selector: api.JobSelector) -> JobsChanged:
-        request = api.JobsChangeRequest(topic=self._queue, group=GROUP, selector=selector, action=action)
+    async def _change(self, action: int, selector: api.JobSelector, *, force: bool = False) -> JobsChanged:
+        request = api.JobsChangeRequest(topic=self._queue, group=GROUP, selector=selector, action=action, force=force)
         changed = 0
+        cancelling = 0
         left: Counter[str] = Counter()
         while True:
             try:
-                batch = await self._client._session.call(
-                    api.Jobs.Change, request, Effect.IDEMPOTENT_WRITE, patient=bool(request.token)
-                )
+                batch = await self._page(api.Jobs.Change, request, Effect.IDEMPOTENT_WRITE)
             except AlmanacError as error:
-                error.changed = JobsChanged(changed, dict(left))
+                error.changed = JobsChanged(changed, dict(left), cancelling)
                 raise
             changed += batch.changed
+            cancelling += batch.cancelling
             for entry in batch.left:
                 left[entry.reason] += entry.count
             if not batch.token:
-                return JobsChanged(changed, dict(left))
+                return JobsChanged(changed, dict(left), cancelling)
             request.token = batch.token
 
+    async def _page(self, method: Method[_Paged, Response], request: _Paged, effect: Effect = Effect.READ) -> Response:
+        try:
+            return await self._client._session.call(method, request, effect, patient=bool(request.token))
+        except AlmanacError as error:
+            if request.token or error.reason != "not_found":
+                raise
+            return method.response()
 
-def _selector(state: str | Iterable[str], task: str | None, allowed: Sequence[str]) -> api.JobSelector:
+
+def _selector(state: str | Iterable[str], task: str | None, key: _KeyFilter, allowed: Sequence[str]) -> api.JobSelector:
     """Reject empty values, so that a variable that was not set never selects more jobs."""
     names = [state] if isinstance(state, str) else list(state or ())
     if not names or not all(name in allowed for name in names):
         raise ValueError(f"`state` must be one or more of {', '.join(allowed)}, but is {state!r}")
-    states = [_STATE_NUMBERS[name] for name in names]
-    if task is None:
-        return api.JobSelector(states=states)
-    if not isinstance(task, str) or not task:
-        raise ValueError(f"`task` must be a task's name, but is {task!r}; omit it to select the jobs of all tasks")
-    return api.JobSelector(states=states, headers=encode_headers({"task": task}))
+    if task is not None and not (isinstance(task, str) and task):
+        raise _invalid_task(task)
+    if key is not ... and not key:
+        raise ValueError(f"`key` must be an ordering key, but is {key!r}; omit it to select the jobs of all keys")
+    return api.JobSelector(
+        states=[_STATE_NUMBERS[name] for name in names],
+        headers=encode_headers({"task": task} if task else None),
+        ordering_key=None if key is ... else encode_key(key),
+    )
+
+
+def _invalid_task(task: object) -> ValueError:
+    return ValueError(f"`task` must be a task's name, but is {task!r}; omit it to select the jobs of all tasks")
 
 
 def _decode(queue: str, job: api.Job) -> ListedJob:

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
+from almanac import api
 from almanac._core.errors import AlmanacError
 from almanac._core.iterables import collect
 from almanac._core.published import Published
@@ -16,7 +17,8 @@ from almanac._tasks import serve
 from almanac._tasks.codec import Codec
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.jobs import AsyncJobs
-from almanac._tasks.settings import QueueSpec, TaskOptions
+from almanac._tasks.settings import QueueLimits, QueueSpec, TaskOptions, encode_limits
+from almanac._tasks.stats import QueueStats, read_stats
 from almanac._tasks.task import AsyncTask, Call, check_decorated, prepare_batch
 from almanac._workflows.async_flow import AsyncFlow, run_workflow
 
@@ -37,7 +39,7 @@ class AsyncQueue:
 
     @property
     def jobs(self) -> AsyncJobs:
-        """Counts, lists, retries and deletes the queue's jobs."""
+        """Counts, lists, retries, cancels and deletes the queue's jobs."""
         return AsyncJobs(self._spec.client, self.name)
 
     @overload
@@ -110,6 +112,26 @@ class AsyncQueue:
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. `prune` deletes rules that the code lacks."""
         await self._spec.sync(prune=prune)
+
+    async def stats(self) -> QueueStats:
+        """Return the numbers of jobs and the limits, in one cheap request. It creates nothing."""
+        return await read_stats(self._spec.client._session, self.name)
+
+    async def pause(self) -> None:
+        """Let no worker start a job until `resume`. Running jobs finish, and enqueues work."""
+        await self._spec.alter(api.GroupPolicy(paused=True))
+
+    async def resume(self) -> None:
+        """End a pause."""
+        await self._spec.alter(api.GroupPolicy(paused=False))
+
+    async def set_limits(self, **limits: "Unpack[QueueLimits]") -> None:
+        """Change limits for all workers. An omitted one stays, and 0 removes one.
+
+        `rate` is text such as "5/m", or a number of jobs per second. A limit that the queue's
+        declaration states applies again when a worker starts.
+        """
+        await self._spec.alter(encode_limits(limits))
 
     async def _publish(self, events: list[NewEvent]) -> list[bool]:
         """Report which events are duplicates."""

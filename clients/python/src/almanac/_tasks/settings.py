@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import logging
+import math
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from typing import Any, TypedDict, TypeVar
 
 from almanac import api
 from almanac._core.errors import AlmanacError
+from almanac._core.job_headers import MAX_ATTEMPTS, check_attempts, decode_attempts, encode_expires
 from almanac._core.options import check_options
 from almanac._core.values import Duration, duration_ms, encode_headers, time_limit
 from almanac._core.warnings import warn_once
@@ -34,7 +36,6 @@ _DAY_MS = 86_400_000
 _RETENTION_MS = 7 * _DAY_MS
 _ATTEMPTS = 36  # With the default backoff, they last about a day.
 _SPARE_DELIVERIES = 15
-_MAX_DELIVERIES = 1_000_000  # the most that a group allows
 _DEFAULT_POLICY: dict[str, Any] = {"backoff_ms": 1000, "backoff_max_ms": 3_600_000}
 _OLD_DEAD_RETENTION_MS = 30 * _DAY_MS  # The clients up to 0.5.0 gave it to a new queue.
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -53,6 +54,15 @@ class TaskOptions(_RetryOptions, total=False):
     cron: str
     time_zone: str
     overlap: bool
+    expires: Duration | None
+
+
+class QueueLimits(TypedDict, total=False):
+    """The keyword arguments of `set_limits`."""
+
+    rate: str | float
+    max_in_flight: int
+    key_in_flight: int
 
 
 class QueueOptions(_RetryOptions, total=False):
@@ -157,7 +167,8 @@ class QueueSpec:
 
     def limits_of(self, job: Job) -> Limits:
         task = self.tasks.get(job._task_header)
-        return task.limits if task else self._default_limits
+        declared = task.limits if task else self._default_limits
+        return declared.with_attempts(decode_attempts(job.headers))
 
     def unstated_rule_of(self, job: Job) -> str | None:
         """Return the cron rule that has enqueued a job, if the code does not state it."""
@@ -217,6 +228,11 @@ class QueueSpec:
         with self.noting_failure():
             return await action()
 
+    async def alter(self, policy: api.GroupPolicy) -> None:
+        """Change the stated fields of the group's policy."""
+        request = api.GroupsAlterRequest(topic=self.name, group=GROUP, policy=policy)
+        await self.use(lambda: self.client._write(api.Groups.Alter, request))
+
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. It writes only what differs."""
         await self.sync_settings()
@@ -255,9 +271,7 @@ class QueueSpec:
             )
 
     def _limits(self, own: TaskOptions) -> Limits:
-        attempts = own.get("attempts", self.options.get("attempts", _ATTEMPTS))
-        if not isinstance(attempts, int) or not 1 <= attempts <= _MAX_DELIVERIES:
-            raise ValueError(f"attempts must be a whole number from 1 to {_MAX_DELIVERIES:,}, but is {attempts!r}")
+        attempts = check_attempts(own.get("attempts", self.options.get("attempts", _ATTEMPTS)))
         timeout = time_limit(own.get("timeout", self.options.get("timeout")))
         backoff = _stated_backoff(own)
         policy = override_policy(override_policy(_DEFAULT_POLICY, self._policy), backoff)
@@ -271,7 +285,7 @@ class QueueSpec:
         """Return the group's limits under which each task can use all its attempts."""
         all_limits = [self._default_limits, *(task.limits for task in self.tasks.values())]
         attempts = max(at_least, *(limits.attempts or 0 for limits in all_limits))
-        return {"max_attempts": attempts, "max_deliveries": min(attempts + _SPARE_DELIVERIES, _MAX_DELIVERIES)}
+        return {"max_attempts": attempts, "max_deliveries": min(attempts + _SPARE_DELIVERIES, MAX_ATTEMPTS)}
 
     async def _open_topic(self) -> api.Topic:
         try:  # Unlike creating, this needs no permission to manage.
@@ -294,6 +308,8 @@ class QueueSpec:
     async def _sync_group(self) -> None:
         existing = await self._open_group()
         wanted = override_existing(existing, self._policy)
+        if self.has_exclusive_keys and existing.mode != api.GROUP_MODE_ORDERED:
+            wanted.setdefault("key_in_flight", 0)  # An earlier limit could contradict the order.
         if existing.dead_retention_ms == _OLD_DEAD_RETENTION_MS:
             wanted.setdefault("dead_retention_ms", 0)
         changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}
@@ -347,22 +363,42 @@ def _stated_policy(options: QueueOptions) -> dict[str, Any]:
     policy: dict[str, Any] = _stated_backoff(options)
     for name in "max_in_flight", "key_in_flight":
         if (count := options.get(name)) is not None:
-            if not isinstance(count, int) or count < 0:
-                raise ValueError(f"{name} is {count!r}; use a whole number such as 20, or 0 for no limit")
-            policy[name] = count
+            policy[name] = _checked_count(name, count)
     if "ack_deadline" in options:
         policy["ack_deadline_ms"] = duration_ms(options["ack_deadline"])
     if "dead_retention" in options:
         policy["dead_retention_ms"] = duration_ms(options["dead_retention"])
     if "ordered" in options:
         policy["mode"] = api.GROUP_MODE_ORDERED if options["ordered"] else api.GROUP_MODE_SHARED
-    if options.get("ordered"):
-        policy.setdefault("key_in_flight", 0)  # An earlier limit could contradict the order.
     if "rate" in options:
-        if not (rate := re.fullmatch(r"(\d+(?:\.\d+)?)/([smhd])", str(options["rate"]))):
-            raise ValueError(f"a rate must look like '100/s', '5/m', '10/h' or '1/d', but is {options['rate']!r}")
-        policy["rate_events"] = float(rate[1]) / _UNIT_SECONDS[rate[2]]
+        policy["rate_events"] = _parse_rate(options["rate"])
     return policy
+
+
+def encode_limits(limits: QueueLimits) -> api.GroupPolicy:
+    check_options(limits, QueueLimits)
+    if not limits:
+        raise TypeError("set_limits needs `rate`, `max_in_flight` or `key_in_flight`")
+    policy: dict[str, Any] = {name: _checked_count(name, count) for name, count in limits.items() if name != "rate"}
+    if "rate" in limits:
+        rate = limits["rate"]
+        is_number = isinstance(rate, int | float) and 0 <= rate < math.inf
+        policy["rate_events"] = rate if is_number else _parse_rate(rate)
+    return api.GroupPolicy(**policy)
+
+
+def _checked_count(name: str, count: object) -> int:
+    if not isinstance(count, int) or count < 0:
+        raise ValueError(f"{name} is {count!r}; use a whole number such as 20, or 0 for no limit")
+    return count
+
+
+def _parse_rate(text: object) -> float:
+    """Return the number of jobs per second."""
+    rate = re.fullmatch(r"(\d+(?:\.\d+)?)/([smhd])", str(text))
+    if not rate:
+        raise ValueError(f"a rate must look like '100/s', '5/m', '10/h' or '1/d', but is {text!r}; '0/s' is no limit")
+    return float(rate[1]) / _UNIT_SECONDS[rate[2]]
 
 
 def _stated_backoff(options: _RetryOptions) -> dict[str, int]:
@@ -382,12 +418,13 @@ def _rule_name(header: str) -> str:
 
 
 def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
+    expiry = encode_expires(options.get("expires"))
     if "cron" not in options:
         if stated := options.keys() & CRON_OPTIONS:
             raise ValueError(f"`{min(stated)}` needs `cron`")
         return None
     check_weekdays(options["cron"])
-    headers = encode_headers({"task": task, CRON_HEADER: "1"})
+    headers = encode_headers({"task": task, CRON_HEADER: "1", **expiry})
     return api.ScheduleDefinition(
         cron=options["cron"],
         time_zone=options.get("time_zone"),

@@ -97,7 +97,7 @@ async def _send(queue: QueueSpec, signal: api.RecordsSignalRequest, holder: api.
     except AlmanacError as error:
         if error.reason != "not_found":
             raise
-        return api.RECORD_OUTCOME_LATE  # The job has expired, or its queue was deleted.
+        return api.RECORD_OUTCOME_LATE  # The job's retention has ended, or its queue was deleted.
     return response.outcome
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from almanac import api
 from almanac._core.effects import check_effect
+from almanac._core.job_headers import JOB_HEADERS, encode_attempts, encode_expires
 from almanac._core.misuse import mark_misuse
 from almanac._core.options import check_options
 from almanac._core.signatures import check_arguments
@@ -58,8 +59,9 @@ class JobOptions(TypedDict, total=False):
     unique: Uniqueness | None
 
 
-class _UsingOptions(JobOptions, DatabaseOption):
-    pass
+class _UsingOptions(JobOptions, DatabaseOption, total=False):
+    attempts: int | None
+    expires: Duration | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,8 @@ class BaseTask(Generic[P, R, Tx]):
         self._function = function
         self._converter = queue.new_converter(name, function)
         self._options: JobOptions = {}
+        self._attempts: Headers = {}
+        self._expiry: Headers = {}
         self._transaction: Tx | None = None
         self._database: Connection | None = None
 
@@ -110,6 +114,9 @@ class BaseTask(Generic[P, R, Tx]):
         With `unique="unfinished"`, the `id` is taken only while its job is unfinished. A running
         job can miss the change for which a duplicate was enqueued. The option does not work
         with `database`, or for children.
+
+        `attempts` replaces the task's number. No attempt starts more than `expires` after the due
+        time, unless the job has stored a step. None removes the task's own `expires`.
         """
         check_options(options, _UsingOptions)
         if "task" in (options.get("headers") or ()):
@@ -120,6 +127,10 @@ class BaseTask(Generic[P, R, Tx]):
             database = options.pop("database") or self._database
             task._database = database_of(task._transaction, {"database": database})
         check_destination(task._transaction, task._database)
+        if "attempts" in options:
+            task._attempts = encode_attempts(options.pop("attempts"))
+        if "expires" in options:
+            task._expiry = encode_expires(options.pop("expires"))
         task._options = self._options | options
         if earlier_headers := self._options.get("headers"):
             task._options["headers"] = {**earlier_headers, **(options.get("headers") or {})}
@@ -136,6 +147,7 @@ class BaseTask(Generic[P, R, Tx]):
         if "cron" in options:
             check_arguments(self._function, (), {})  # A cron rule passes no arguments.
         self._queue.add(self._header, self._function, run, self._converter, options)
+        self._expiry = encode_expires(options.get("expires"))
         return self
 
     def _local_function(self) -> Callable[P, Any]:
@@ -158,7 +170,9 @@ class BaseTask(Generic[P, R, Tx]):
         if event.id == "" or (event.replace and event.id is None):
             raise ValueError("`id` must not be empty, and `replace` needs one")
         check_unique(event)  # Later, a generated ID would hide that the caller has given none.
-        headers = {**(event.headers or {}), "task": self._header}
+        # A job that passes on its headers must not pass on its limits.
+        given = {name: value for name, value in (event.headers or {}).items() if name not in JOB_HEADERS}
+        headers = {**given, **self._attempts, **self._expiry, "task": self._header}
         if dumped.has_text_bytes:
             headers[BYTES_HEADER] = "text"
         if self._converter.reads_result_as_text():

@@ -174,7 +174,7 @@ class Session:
         session's rotation. An `urgent` call takes no place in a window. Nor does a batch whose
         callers have their places already; `waited` is then the used part of the timeout.
         """
-        await self._check_fields(request)
+        await self.check_features(request)
         timeout = timeout or self.timeout
         retry = Retry(effect, timeout + wait - (waited or 0), patient=patient)
         window = None
@@ -231,7 +231,7 @@ class Session:
         A read resumes after a failure, so the caller must update `request` after each response. An
         endless stream sends a response every few seconds, and outlasts outages once it has started.
         """
-        await self._check_fields(request)
+        await self.check_features(request)
         share, wait = _share(self.timeout, effect), _PROGRESS_INTERVAL if endless else 0
         silence = min(share + wait, _MAX_SILENCE) if endless else share
         retry = Retry(effect, self.timeout + wait, patient=patient)
@@ -258,11 +258,20 @@ class Session:
         receive: Callable[[Response], None],
     ) -> None:
         """Read a stream without retries. It fails if the node is silent for `silence` seconds."""
-        await self._check_fields(request)
+        await self.check_features(request)
         await self._prepare(Retry(Effect.READ, silence), silence)
         async with aclosing(self._attempt_stream(method, request, silence, endless=False)) as responses:
             async for response in responses:
                 receive(response)
+
+    async def check_features(self, message: Message) -> None:
+        """Raise an error if a node could ignore a part of a request or an event."""
+        for feature, needed in levels.newer_features(message, self._level):
+            if self._level < needed:
+                response = await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))
+                self._level = max(self._level, response.level)
+            if self._level < needed:
+                raise levels.unsupported(feature, needed, self._level)
 
     async def close(self) -> None:
         self._closed = True
@@ -323,15 +332,6 @@ class Session:
             self._rejected_level = levels.old_cluster(response.level)
             raise self._rejected_level
         self._level = response.level
-
-    async def _check_fields(self, request: Message) -> None:
-        """Raise an error if a node could ignore a field of the request."""
-        for name, needed in levels.newer_fields(request):
-            if self._level < needed:
-                response = await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))
-                self._level = max(self._level, response.level)
-            if self._level < needed:
-                raise levels.unsupported_field(name, needed, self._level)
 
     async def _log_in(self, timeout: float) -> None:
         began = time.monotonic()

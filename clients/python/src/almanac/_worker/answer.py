@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from almanac import api
-from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
+from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_retry, is_snooze, without_retry
 from almanac._events import records
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
@@ -73,7 +73,7 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
     if _is_interrupted(job) and not failure.hopeless:  # The job itself has not failed.
         return update(action=api.DELIVERY_ACTION_RELEASE)
-    return _failure(job, failure.summary, hopeless=failure.hopeless)
+    return _failure(job, failure.summary, hopeless=failure.hopeless, delay_ms=failure.delay_ms)
 
 
 def is_final(job: Job, error: BaseException) -> bool:
@@ -130,12 +130,12 @@ def leaves(error: BaseException | None) -> list[BaseException]:
     return [] if error is None else [error]
 
 
-def _failure(job: Job, error: str, *, hopeless: bool) -> api.DeliveryUpdate:
+def _failure(job: Job, error: str, *, hopeless: bool, delay_ms: int = 0) -> api.DeliveryUpdate:
     if hopeless or job._is_out_of_attempts:
         return api.DeliveryUpdate(
             id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error, exhausted=not hopeless
         )
-    delay_ms = job._limits.delay_ms(job.failures + 1)
+    delay_ms = delay_ms or job._limits.delay_ms(job.failures + 1)
     return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=error, duration_ms=delay_ms)
 
 
@@ -146,4 +146,6 @@ class HandlerFailure(Exception):
         self.place = place_of(job, error) + job._error_note
         logger.error("%r failed%s", job, self.place, exc_info=error)
         self.hopeless = gives_up(job, error)
-        self.summary = describe(error, self.place)
+        self.summary = describe(without_retry(error), self.place)
+        # In a nack, 0 stands for the backoff.
+        self.delay_ms = max(error.delay_ms, 1) if is_retry(error) else 0

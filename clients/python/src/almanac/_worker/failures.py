@@ -25,6 +25,7 @@ _PUBLIC_ERRORS = {
     "GiveUp",
     "JobError",
     "JobLost",
+    "Retry",
     "Snooze",
     "StepError",
     "Suspended",

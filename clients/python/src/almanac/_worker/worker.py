@@ -6,7 +6,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Sized
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from almanac._worker import executor, signals, suspects
 from almanac._worker.consumer import Consumer, current_handler
 from almanac._worker.feed import Feed
 from almanac._worker.poller import MAX_EVENTS, MAX_SOURCES, POLL_WAIT, Poller
+from almanac._worker.shares import Shares
 from almanac._worker.slots import Slots
 from almanac._worker.source import Source
 
@@ -63,6 +64,7 @@ class AsyncWorker:
         concurrency: int,
         name: str | None,
         stop_timeout: Duration | None,
+        weights: Sequence[float] = (),
     ) -> None:
         if not isinstance(concurrency, int) or concurrency < 1:
             raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
@@ -79,6 +81,7 @@ class AsyncWorker:
         self._consumers = {
             Feed(source): Consumer(session, keyspace, source, self._slots, self._nodes) for source in sources
         }
+        self._shares = Shares(dict(zip(self._consumers, weights, strict=True))) if weights else None
         self._suspects = suspects.of_process()
         self._task = asyncio.create_task(self._run())
         self._slots.stopping.add_done_callback(lambda _: self._lose_all_after(stop_timeout_ms))
@@ -189,7 +192,7 @@ class AsyncWorker:
         room = min(slots.free, _MAX_HELD_PER_SLOT * slots.size - held, MAX_EVENTS)
         feeds = [feed for feed in late if feed.paused_until <= now and not self._is_backlogged(feed)]
         if room > 0 and feeds:
-            await self._poll(feeds, room)
+            await self._poll(self._shares.order(feeds) if self._shares else feeds, room)
         else:
             pauses = [feed.paused_until - now for feed in self._consumers if feed.paused_until > now]
             await slots.wait_for_change(min([POLL_WAIT, *pauses]))  # A report may also become late.
@@ -218,6 +221,8 @@ class AsyncWorker:
             # The deadlines may begin at once, and run while a slow link delays the response.
             since = time.monotonic()
             polled = await self._poller.poll(feeds, count, 0 if self._suspects.expected else POLL_WAIT)
+            if self._shares:
+                self._shares.charge({feed: _count(result) for feed, result in polled.items()})
             for feed, result in polled.items():
                 if isinstance(result, AlmanacError):
                     feed.note_failure(result)
@@ -233,6 +238,10 @@ class AsyncWorker:
                 raise error
             if not self._slots.stopping.done():
                 logger.warning("The worker of %s retries a failed poll: %s", _names(failed), error)
+
+
+def _count(result: Sized | AlmanacError) -> int:
+    return 0 if isinstance(result, AlmanacError) else len(result)
 
 
 def _names(feeds: Iterable[Feed]) -> str:

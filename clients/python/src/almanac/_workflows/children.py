@@ -162,7 +162,12 @@ def _encode_result(record: api.JobRecord) -> ChildResult:
     try:
         value = records.decode_result(record)
     except JobError as error:
-        return ChildResult(status=error.status, error=error.error) if error.error else ChildResult(status=error.status)
+        result = ChildResult(status=error.status)
+        if error.error:
+            result["error"] = error.error
+        if error.expired:
+            result["expired"] = True
+        return result
     return ChildResult(status="succeeded") if value is None else ChildResult(status="succeeded", value=value)
 
 
@@ -171,4 +176,4 @@ def _decode_result(result: ChildResult) -> Any:
         return result.get("value")
     if result["status"] == "too_large":
         return JobError("succeeded")
-    return JobError(cast(JobStatus, result["status"]), result.get("error", ""))
+    return JobError(cast(JobStatus, result["status"]), result.get("error", ""), expired=result.get("expired", False))

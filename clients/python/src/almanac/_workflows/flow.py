@@ -160,13 +160,15 @@ class BaseFlow:
         records.check_name(name)
         limit = self._job._limits.attempts
         assert limit
-        if attempts is not None and not (isinstance(attempts, int) and 1 <= attempts <= limit):
-            raise ValueError(f"the step {name!r} has attempts={attempts!r}, but its workflow allows 1 to {limit}")
+        # A job that was enqueued with fewer attempts does not make correct code a misuse.
+        allowed = max(limit, self._job._limits.declared_attempts)
+        if attempts is not None and not (isinstance(attempts, int) and 1 <= attempts <= allowed):
+            raise ValueError(f"the step {name!r} has attempts={attempts!r}, but its workflow allows 1 to {allowed}")
         return StepCall(
             f"{kind} {name}",
             self._record.now_ms,
             cancellable=cancellable,
-            attempts=attempts or limit,
+            attempts=min(attempts or limit, limit),
             timeout=time_limit(self._step_timeout),
             is_transaction=kind == "transaction",
             function=function,

@@ -57,6 +57,7 @@ class ChildResult(TypedDict, total=False):
     status: str
     value: Any
     error: str
+    expired: bool
 
 
 class Collected(TypedDict, total=False):

@@ -7,7 +7,16 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from almanac._core.errors import AlmanacError
-from almanac._core.verdicts import JobLost, Snooze, is_give_up, is_interruption, is_snooze
+from almanac._core.verdicts import (
+    JobLost,
+    Retry,
+    Snooze,
+    is_give_up,
+    is_interruption,
+    is_retry,
+    is_snooze,
+    without_retry,
+)
 from almanac._events import records
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._worker.answer import unwrap
@@ -26,7 +35,8 @@ class StepFailure(Exception):
 
     def __init__(self, error: BaseException) -> None:
         error = unwrap(error)
-        self.description = Error(type=type(error).__name__, message=cut(str(error), MAX_MESSAGE_BYTES))
+        cause = without_retry(error)
+        self.description = Error(type=type(cause).__name__, message=cut(str(cause), MAX_MESSAGE_BYTES))
         self.error = error if is_snooze(error) else as_failure(error)
 
 
@@ -100,9 +110,12 @@ class Steps:
             await asyncio.wait(self.running)
 
     def reason_to_retry(self) -> Exception | None:
-        """Return the first failure of an open step, or else the longest snooze."""
+        """Return the longest `Retry` of an open step, the first failure, or the longest snooze."""
         errors = [error for call, error in self._errors.items() if call in self._replay.open]
         errors += [Snooze(pause_ms / 1000) for pause_ms in map(self._pause_ms, self._replay.open) if pause_ms]
+        retries: list[Retry] = [error for error in errors if is_retry(error)]
+        if retries:
+            return max(retries, key=lambda retry: retry.delay_ms)
         return max(errors, key=lambda error: error.delay_ms if is_snooze(error) else math.inf, default=None)
 
     async def store_snoozes(self) -> None:

@@ -117,7 +117,8 @@ class AlmanacBackend(BaseTaskBackend):
         queue = self.client.queue(task.queue_name)
         reference = queue._new_task(task.module_path, None, workflow=bool(workflow_of(task)))
         reference._converter = _DjangoValues()
-        return reference.using(at=at)
+        options = self.options.get("TASKS", {}).get(task.module_path, {})
+        return reference.using(at=at, expires=options.get("expires"))
 
     def _new_client(self) -> AtomicClient:
         try:

@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 from django.db import connections
 from django.db.transaction import TransactionManagementError
 
-from almanac import NewEvent
+from almanac import AlmanacError, NewEvent, api
 from almanac._blocking.bridge import run
+from almanac._core.job_headers import JOB_HEADERS
 from almanac._events import publisher
 from almanac._events.address import Address
 from almanac._events.events import encode_event
@@ -68,9 +69,11 @@ def send_when_committed(
     # A connection with manual transactions never runs its hooks, so they would accumulate.
     open_connections = [connection for connection in _in_atomic() if connection.commit_on_exit]
     for job, event in jobs.items() if open_connections else ():
-        payload = encode_event(event, "").payload
-        if len(payload) > _DEFAULT_MAX_PAYLOAD_BYTES:
-            run(_check_size(client, job.queue, payload))
+        encoded = encode_event(event, "")
+        if len(encoded.payload) > _DEFAULT_MAX_PAYLOAD_BYTES:
+            run(_check_size(client, job.queue, encoded.payload))
+        if not outbox and any(header.name in JOB_HEADERS for header in encoded.headers):
+            run(_check_level(client, encoded))
     value = when_committed(send, outbox)
     for connection in open_connections:
         connection.on_commit(_Uncommitted(jobs))
@@ -133,6 +136,14 @@ def _hooks_of(connection: Any) -> Iterator[object]:
 
 async def _check_size(client: Backend, queue: str, payload: bytes) -> None:
     await publisher.check_size(client._session, queue, payload)
+
+
+async def _check_level(client: Backend, event: api.NewEvent) -> None:
+    try:
+        await client._session.check_features(event)
+    except AlmanacError as error:
+        if error.reason == "unimplemented":  # An outage may be over by the time of the commit.
+            raise
 
 
 def _in_atomic() -> list[Any]:

@@ -15,8 +15,9 @@ from django.tasks.base import TaskError
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
-from almanac import EventRef, Job, JobInfo
+from almanac import EventRef, Job, JobError, JobInfo
 from almanac._core.values import decode_time, encode_json
+from almanac._core.verdicts import without_retry
 from almanac._events import records
 from almanac._events.address import Address
 from almanac._events.job import WORKFLOW_PREFIX
@@ -107,7 +108,7 @@ def set_state(result: TaskResult, info: JobInfo) -> None:
     if info.ended:
         update(result, finished_at=_local(info.ended))
     if info.status == "cancelled":
-        set_rejected(result, "the job was cancelled")
+        set_rejected(result, JobError(info.status, expired=info.expired).message)
     elif info.status == "succeeded":
         stored = info.result
         update(result, _return_value=return_value(stored))
@@ -153,12 +154,14 @@ def stored_call(info: JobInfo) -> tuple[str, bytes] | None:
 
 
 def describe(error: BaseException) -> TaskError:
-    return TaskError(exception_class_path=_class_path(error), traceback="".join(traceback.format_exception(error)))
+    cause = without_retry(error)
+    return TaskError(exception_class_path=_class_path(cause), traceback="".join(traceback.format_exception(cause)))
 
 
 def encode_error(error: BaseException, place: str) -> str:
     """Start with the full path of the class, which Django imports."""
-    return with_traceback(f"{_class_path(error)}: {error}", error, place)
+    cause = without_retry(error)
+    return with_traceback(f"{_class_path(cause)}: {cause}", cause, place)
 
 
 def _class_path(error: BaseException) -> str:

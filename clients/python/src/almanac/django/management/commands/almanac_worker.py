@@ -6,6 +6,7 @@ from django.core.management import BaseCommand, CommandError
 
 from almanac import AlmanacError, _processes
 from almanac._exit import bounded_exit
+from almanac._tasks.weights import join_weights
 from almanac.django import _runner
 
 
@@ -22,14 +23,20 @@ class Command(BaseCommand):
 
     def handle(self, **options: Any) -> None:
         try:
-            backend, queues = _runner.load(options["backend"], options["queues"])
+            names, weights = _processes.parse_queues(options["queues"])
+        except ValueError as error:
+            raise CommandError(f"--queues: {error}") from error
+        try:
+            backend, queues = _runner.load(options["backend"], names)
             if options["verbosity"]:
                 self.stdout.write(f"The worker serves {', '.join(queue.name for queue in queues)}")
             _processes.run(
                 options["processes"],
                 queues=[queue._spec for queue in queues],
                 serve=lambda: backend.client.serve(
-                    queues, concurrency=options["concurrency"], stop_timeout=options["stop_timeout"]
+                    join_weights(queues, weights),
+                    concurrency=options["concurrency"],
+                    stop_timeout=options["stop_timeout"],
                 ),
             )
         except (AlmanacError, ImproperlyConfigured) as error:

@@ -1,0 +1,87 @@
+"""A job's own `attempts`, and `expires`."""
+
+from datetime import datetime, timedelta, timezone
+
+import pytest
+from workflows import TIMEOUT, error_of, fail
+
+from almanac import StepError
+from almanac._core.job_headers import decode_attempts
+
+HOUR = timedelta(hours=1)
+
+
+def test_attempts_of_a_job_replace_those_of_its_task(almanac, name):
+    queue = almanac.queue(name, backoff=0.001)
+    seen = []
+    task = queue.task(name="t", attempts=2)(lambda: fail(seen.append(almanac.current_job().last_attempt)))
+    with almanac.start_serving([queue]):
+        for own, expected in (1, [True]), (3, [False, False, True]), (None, [False, True]):
+            seen.clear()
+            error_of(task.using(attempts=9).using(attempts=own).enqueue())
+            assert seen == expected
+
+
+def test_worker_ignores_invalid_attempts():
+    for value in b"", b"0", b"-1", b"+1", b"1.5", b" 1", b"1000001", b"9" * 5000, "٣".encode():
+        assert decode_attempts({"almanac-attempts": value}) is None
+    assert decode_attempts({"almanac-attempts": b"1000000"}) == 1_000_000
+
+
+def test_attempts_of_a_job_apply_to_its_steps(almanac, name):
+    queue = almanac.queue(name, backoff=0.001, attempts=2)
+    calls = []
+
+    @queue.workflow
+    def order(flow, of_step):
+        try:
+            flow.step("ship", lambda: fail(calls.append(1)), attempts=of_step)
+        except StepError:
+            return len(calls)
+
+    with almanac.start_serving([queue]):
+        for own, of_step, runs in (3, None, 3), (1, 2, 1), (4, 3, 3):
+            calls.clear()
+            assert order.using(attempts=own).enqueue(of_step).result(TIMEOUT) == runs
+
+
+def test_limits_reach_only_the_jobs_that_state_them(almanac, name):
+    queue = almanac.queue(name)
+
+    @queue.task(cron="@yearly", expires=HOUR)
+    def limits():
+        headers = almanac.current_job().headers
+        return [headers.get(name, b"").decode() for name in ("almanac-attempts", "almanac-expires-ms")]
+
+    @queue.workflow
+    def parent(flow):
+        forwarded = {name: value for name, value in almanac.current_job().headers.items() if name != "task"}
+        children = [
+            limits,
+            limits.using(attempts=2, expires=600),
+            limits.using(expires=None),
+            limits.using(headers=forwarded, expires=None),
+        ]
+        return flow.run_all("children", [child.prepare() for child in children])
+
+    with almanac.start_serving([queue]):
+        results = parent.using(attempts=7, expires=900).enqueue().result(TIMEOUT)
+    assert results == [["", "3600000"], ["2", "600000"], ["", ""], ["", ""]]
+    assert almanac.get_schedule(name, "task.limits").headers["almanac-expires-ms"] == b"3600000"
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"attempts": 0}, "from 1 to 1,000,000"),
+        ({"attempts": 1_000_001}, "from 1 to 1,000,000"),
+        ({"expires": 0}, "must be positive"),
+        ({"expires": -1}, "must not be negative"),
+        ({"expires": datetime.now(timezone.utc)}, "subtract the due time"),
+    ],
+)
+def test_invalid_limits_are_refused(almanac, name, options, message):
+    queue = almanac.queue(name)
+    for call in queue.reference("t").using, lambda **options: queue.task(print, **options):
+        with pytest.raises((TypeError, ValueError), match=message):
+            call(**options)
