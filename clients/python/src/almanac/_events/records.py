@@ -51,7 +51,10 @@ _SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
 _EXPLANATIONS = {
     "dead": "the job is dead",
     "cancelled": "the job was cancelled",
-    "finished": "the job has no outcome: its worker lacks results=True, or it was skipped, purged or past retention",
+    "finished": (
+        "the job has no stored outcome: its worker lacks results=True, it was skipped or purged, "
+        "or its retention is over"
+    ),
     "succeeded": "the child has succeeded, but its result is too large for its parent to store",
     "unknown": "the job has not been published, or its retention is over",
 }
