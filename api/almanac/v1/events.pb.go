@@ -1769,9 +1769,12 @@ type NewEvent struct {
 	// The event's headers, which are delivered together with the payload. Two of them instruct the
 	// cluster. Each takes a positive decimal number, and needs feature level 10:
 	//
-	//   - "almanac-attempts" takes the place of GroupPolicy.max_attempts, up to 1,000,000.
+	//   - "almanac-attempts" takes the place of GroupPolicy.max_attempts, up to 1,000,000. A number
+	//     below the group's takes effect only with a nack, because a delivery can miss its deadline
+	//     without having started.
 	//   - "almanac-expires-ms" is how long after its due time an attempt may still start. A group
-	//     that reaches the event later ends it as expired, unless the job has stored a step.
+	//     that reaches the event later ends it as expired, unless the job has stored a step, or was
+	//     redriven or replayed.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The deduplication key; empty means none. Publishing an event reserves its message ID for its
 	// ordering key. While the ID is reserved, publishing another event with that ID and key has no

@@ -28,7 +28,7 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, li
 		r.Limit = uint32(min(limit, jobsPerPage))
 	}
 	if omitsDeletedEvents(s) {
-		a.Note("--task, --key and --header omit the succeeded jobs whose events retention has deleted; " +
+		a.Note("--task, --key and --header omit the ended jobs whose events retention has deleted; " +
 			"to include them, filter by --id-prefix or by time instead")
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
@@ -49,7 +49,7 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, li
 // omitsDeletedEvents reports whether a selector filters by fields that a listed job may have lost.
 func omitsDeletedEvents(s *almanacv1.JobSelector) bool {
 	needsEvent := len(s.Headers) > 0 || s.OrderingKey != nil
-	return needsEvent && slices.Contains(s.States, almanacv1.JobState_JOB_STATE_SUCCEEDED)
+	return needsEvent && slices.ContainsFunc(s.States, inRecords)
 }
 
 // countJobs implements `almanac event count --group`.
@@ -102,7 +102,7 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 		Str("id", e.GetMessageId()).Bytes("key", e.GetOrderingKey()).Str("state", state).
 		Num("attempt", int64(j.GetAttempt())).Num("failures", int64(j.GetFailures())).Str("error", j.GetError())
 	text = fmt.Sprintf("%s/%d %s%s", topic, e.GetPartition(), at, idAndKeyText(e.GetMessageId(), e.GetOrderingKey()))
-	if j.GetState() != almanacv1.JobState_JOB_STATE_SUCCEEDED { // Its attempts are not stored.
+	if !inRecords(j.GetState()) { // Such a list has no counts.
 		text += fmt.Sprintf(" attempt=%d failures=%d", j.GetAttempt(), j.GetFailures())
 	}
 	for _, h := range e.GetHeaders() {
@@ -142,7 +142,7 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 			r.Flag("blocks_key", true)
 			text += ", blocks its key"
 		}
-	case almanacv1.JobState_JOB_STATE_SUCCEEDED:
+	case almanacv1.JobState_JOB_STATE_SUCCEEDED, almanacv1.JobState_JOB_STATE_EXPIRED:
 		r.Num("ended_ms", j.GetEndedMs())
 		text += " ended " + cli.ClockText(j.GetEndedMs(), zone)
 	}

@@ -169,7 +169,8 @@ With --group, the command lists that consumer group's jobs in the given states, 
   retrying  the job waits for another attempt, for any reason; cannot be combined with others
 
 With --state succeeded, it lists the jobs that have succeeded, the newest first. That covers
-workflows, and jobs that have stored a result, a step or their progress.
+workflows, and jobs that have stored a result, a step or their progress. With --state expired, it
+lists those that could not start in time.
 
 Each job also shows its task, its attempt number, its number of failures and its last error. To
 run a retrying or dead job now, use "almanac event retry".

@@ -26,6 +26,12 @@ var jobStates = map[string]almanacv1.JobState{
 	"dead":      almanacv1.JobState_JOB_STATE_DEAD,
 	"retrying":  almanacv1.JobState_JOB_STATE_RETRYING,
 	"succeeded": almanacv1.JobState_JOB_STATE_SUCCEEDED,
+	"expired":   almanacv1.JobState_JOB_STATE_EXPIRED,
+}
+
+// inRecords reports whether only the records of jobs show a state. It can only be listed.
+func inRecords(state almanacv1.JobState) bool {
+	return state == almanacv1.JobState_JOB_STATE_SUCCEEDED || state == almanacv1.JobState_JOB_STATE_EXPIRED
 }
 
 const jobStatesText = "a comma-separated list of pending, ready, running, backoff, snoozed and dead"
@@ -41,7 +47,7 @@ var (
 func completeListState(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 	if cmd.Flags().Changed("group") {
 		states := slices.DeleteFunc(slices.Sorted(maps.Keys(jobStates)), func(state string) bool {
-			return state == "succeeded" && cmd.Name() != "list"
+			return inRecords(jobStates[state]) && cmd.Name() != "list"
 		})
 		return states, cobra.ShellCompDirectiveNoFileComp
 	}

@@ -162,7 +162,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 			out.Deliveries[i] = wire.Delivery{
 				Partition: l.partition, Generation: it.generation(), Attempt: it.deliveries, Failures: it.failures,
 				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
-				Unanswered: it.unanswered(),
+				Unanswered: it.unanswered(), ExpiresInMS: it.expiresInMS(nowMS),
 			}
 		}
 		s.sent += uint64(share)

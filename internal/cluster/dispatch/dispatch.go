@@ -63,6 +63,9 @@ type Dispatcher struct {
 	// RecordsNames is set if the range's feature level allows Assignment.NameHash. The replica
 	// updates it like Marked.
 	RecordsNames bool
+	// Expires is set if the cluster's feature level lets events expire. The replica updates it like
+	// Marked.
+	Expires bool
 
 	opts             Options
 	sessions         []*session        // the open ones, in the order in which they were opened
@@ -85,6 +88,8 @@ type Dispatcher struct {
 	toOpen  []timeline.GroupPartition // groups and partitions to include in the next OpenGroup command
 	load    Load                      // totals as of the last call to Expire
 	reports []*item                   // failed deliveries that the leader has not yet recorded in the log
+	// reportsAwaited is set if one of the reports ends an event for which others may be waiting.
+	reportsAwaited bool
 	// deliveredUpTo maps each partition to the highest event position that may have been delivered.
 	// A partitionDispatcher saves its position here before it is discarded or reset, because
 	// MayHaveDelivered still needs that position.

@@ -30,6 +30,7 @@ type item struct {
 	nacks       uint32    // how many of the failures a member has reported
 	notBeforeMS int64     // earliest delivery time, by the timestamp oracle's clock
 	readyMS     int64     // the item's place in the queue of waiting items; at least notBeforeMS
+	expiryMS    int64     // see timeline.ExpiryMS; as of its last read
 	turn        uint32    // orders the items with the same readyMS
 	hasSlot     bool      // the event has one of its key's slots
 	replayed    bool      // a redrive or replay queued the event again after the group had finished with it

@@ -89,6 +89,13 @@ func (l *partitionDispatcher) pickWaiting(
 			yielding = append(yielding, it)
 			continue
 		}
+		expired, err := l.endIfExpired(r, it, &ev)
+		if err != nil {
+			return nil, 0, err
+		}
+		if expired {
+			continue
+		}
 		bytes += ev.Weight()
 		if bytes > maxBytes && len(picked) > 0 {
 			break
@@ -216,7 +223,13 @@ func (l *partitionDispatcher) pickNew(
 				l.freeSlotOfSuccessor(it)
 				continue
 			}
-			picked = append(picked, pick{it, ev})
+			expired, err := l.endIfExpired(r, it, &ev)
+			if err != nil {
+				return nil, err
+			}
+			if !expired {
+				picked = append(picked, pick{it, ev})
+			}
 		}
 		if len(fresh) > 0 {
 			l.skipping = l.queued > 0 && 2*(len(picked)-before) < len(fresh)

@@ -34,9 +34,7 @@ func (l *partitionDispatcher) yieldToReplacement(r storage.Reader, it *item, ev 
 		return false, err
 	}
 	if obsolete {
-		// Any failure ends the event, and so releases its successor.
-		it.deliveries++
-		l.parent.fail(it, timeline.FailureUntaken)
+		l.endUndelivered(it) // That releases its successor.
 		return true, nil
 	}
 	predecessor, err := timeline.FirstUnfinished(r, l.partition, &l.group, ev.Predecessors)

@@ -20,6 +20,17 @@ func (d *Dispatcher) fail(it *item, cause timeline.FailureKind) {
 	d.reports = append(d.reports, it)
 }
 
+// endUndelivered has the log end an event that is obsolete or expired, which any failure does.
+func (l *partitionDispatcher) endUndelivered(it *item) {
+	it.deliveries++
+	l.parent.fail(it, timeline.FailureUntaken)
+	l.parent.reportsAwaited = true
+}
+
+// ReportsAwaited reports whether the caller should call Reports before the next tick. A key with
+// many expired events would otherwise end only one of them per tick.
+func (d *Dispatcher) ReportsAwaited() bool { return d.reportsAwaited }
+
 // setAside has a later command add an item to the retry list. The item keeps its state.
 func (d *Dispatcher) setAside(it *item) {
 	it.report = timeline.FailureAside
@@ -56,6 +67,7 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 // Reports returns a command that records pending delivery failures in the log, or nil if there are
 // none. The caller must pass the command's outcomes to the method Reported.
 func (d *Dispatcher) Reports() *timeline.Settle {
+	d.reportsAwaited = false
 	s := &timeline.Settle{}
 	n := 0
 	var last *item

@@ -332,8 +332,8 @@ func (l *leaderState) applied(now clock.Mono) {
 	if fx.GroupsChanged {
 		l.groupsIndex = l.r.state.Applied.Index
 	}
-	if fx.Acked+fx.Failed+fx.Dead > 0 {
-		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
+	if fx.Acked+fx.Failed+fx.Dead+fx.Expired > 0 {
+		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead, Expired: fx.Expired})
 	}
 	// Count the events that transactions have just committed against the rate limit. Events outside
 	// transactions were already counted before they were proposed.

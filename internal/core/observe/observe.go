@@ -114,9 +114,10 @@ type Swept struct {
 
 // Settled counts the events that consumer groups have acked, failed or dead-lettered.
 type Settled struct {
-	Acked  int
-	Failed int // events that failed and will be redelivered
-	Dead   int // events that moved to the dead-letter queue
+	Acked   int
+	Failed  int // events that failed and will be redelivered
+	Dead    int // events that moved to the dead-letter queue
+	Expired int // events that could not start in time
 }
 
 // Planned counts the runs of schedules that a leader has published or skipped.

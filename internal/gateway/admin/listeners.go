@@ -86,6 +86,7 @@ func (s *Server) Listener() observe.Listener {
 	collected, expired := m.counters[historyFreed].WithLabelValues(), m.counters[leasesExpired].WithLabelValues()
 	acked, failed, dead := m.counters[eventsSettled].WithLabelValues("acked"),
 		m.counters[eventsSettled].WithLabelValues("failed"), m.counters[eventsSettled].WithLabelValues("dead")
+	expiredEvents := m.counters[eventsSettled].WithLabelValues("expired")
 	var ends [2][observe.Ends]prometheus.Counter
 	var took [2]prometheus.Observer
 	for form, ranges := range []string{"one", "several"} {
@@ -137,6 +138,7 @@ func (s *Server) Listener() observe.Listener {
 			acked.Add(float64(e.Acked))
 			failed.Add(float64(e.Failed))
 			dead.Add(float64(e.Dead))
+			expiredEvents.Add(float64(e.Expired))
 		},
 		LeasesExpired:  func(n int) { expired.Add(float64(n)) },
 		Collected:      func(bytes int64) { collected.Add(float64(bytes)) },

@@ -281,7 +281,7 @@ var (
 
 	eventsSettled = counted("almanac_events_settled_total", counter, "events", []string{"as"},
 		"Results of deliveries to consumer groups, in ranges that this node leads: acked, failed (will be "+
-			"retried) or dead (moved to the dead-letter queue).")
+			"retried), dead (moved to the dead-letter queue) or expired (could not start in time).")
 	scheduleRuns = counted("almanac_schedule_runs_total", counter, "runs", []string{"result"},
 		"Runs of schedules, in ranges that this node leads: `published`, `skipped` (too long overdue after an "+
 			"outage) or `overlapping` (skipped because the previous run was unfinished).")

@@ -34,6 +34,7 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 		to.Generation, to.Failures, to.DeadlineMs, to.Replayed = from.Generation, from.Failures, from.DeadlineMS,
 			from.Replayed
 		to.Unanswered = from.Unanswered
+		to.ExpiresInMs = from.ExpiresInMS
 		to.MessageId, to.OrderingKey, to.Payload = from.Event.MessageID, from.Event.OrderingKey, from.Event.Payload
 		to.Headers = Headers(from.Event.Headers)
 		list[i] = to
@@ -157,6 +158,7 @@ var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Extended: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED,
 
 	timeline.Superseded: almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
+	timeline.TooLate:    almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
 }
 
 // Position converts an event position from the API. A nil message gives the zero position.

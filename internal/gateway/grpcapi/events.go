@@ -415,7 +415,8 @@ func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequ
 		if err == nil && e.GetOnlyIf() != nil {
 			to.OnlyIf, err = s.onlyIf(ctx, e.OnlyIf)
 		}
-		err = cmp.Or(err, to.Check())
+		_, headerErr := timeline.CheckJobHeaders(to.Headers)
+		err = cmp.Or(err, to.Check(), headerErr)
 		if err == nil {
 			continue
 		}

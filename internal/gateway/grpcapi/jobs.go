@@ -56,9 +56,9 @@ func (s *jobsServer) list(ctx context.Context, r *almanacv1.JobsListRequest) (*a
 	if err != nil {
 		return nil, err
 	}
-	onlyEnded := len(q.States) == 1 && (q.States[0] == events.JobDead || q.States[0] == events.JobSucceeded)
+	onlyEnded := len(q.States) == 1 && (q.States[0] == events.JobDead || q.States[0].InRecords())
 	if r.NewestFirst && !onlyEnded {
-		return nil, fault.New(fault.Invalid, "only dead or succeeded jobs can be listed newest first")
+		return nil, fault.New(fault.Invalid, "only dead, succeeded or expired jobs can be listed newest first")
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()

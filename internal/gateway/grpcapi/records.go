@@ -193,7 +193,7 @@ func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almana
 		Index: uint32(r.Index), Status: almanacv1.JobStatus(r.Status), Progress: r.Progress,
 		Error: r.Error, Failures: r.Failures, NextMs: r.NextMS, EndedMs: r.EndedMS, NowMs: nowMS,
 		Steps: stepMessages(r.Steps), Signals: stepMessages(r.Signals),
-		Cancelling: r.Cancelling, SignalCount: r.SignalCount,
+		Cancelling: r.Cancelling, SignalCount: r.SignalCount, Expired: r.Expired,
 	}
 	if r.HasResult {
 		m.Result = append([]byte{}, r.Result...)

@@ -66,7 +66,8 @@ func (s *schedulesServer) definitionOf(r *almanacv1.SchedulesPutRequest) (d time
 		d.Headers = append(d.Headers, timeline.Header{Name: h.GetName(), Value: h.GetValue()})
 	}
 	run := &almanacv1.NewEvent{Headers: m.GetHeaders(), Payload: m.GetPayload()}
-	if f := cmp.Or(d.Check(r.GetName()), s.limits.checkEvent(run, 0)); f != nil {
+	_, headerErr := timeline.CheckJobHeaders(d.Headers)
+	if f := cmp.Or(d.Check(r.GetName()), s.limits.checkEvent(run, 0), headerErr); f != nil {
 		return d, f
 	}
 	// A program may take its headers from a map, and their order must not make a repeated put a

@@ -47,7 +47,7 @@ func selectorOf(m *almanacv1.JobSelector) (s events.Selector, err error) {
 
 func jobStatesOf(list []almanacv1.JobState) (states []events.JobState, err error) {
 	for _, state := range list {
-		if state < almanacv1.JobState_JOB_STATE_RUNNING || state > almanacv1.JobState_JOB_STATE_SUCCEEDED {
+		if state < almanacv1.JobState_JOB_STATE_RUNNING || state > almanacv1.JobState_JOB_STATE_EXPIRED {
 			return nil, fault.New(fault.Invalid, "%v is not a state of a job", state)
 		}
 		if !slices.Contains(states, events.JobState(state)) {
@@ -60,16 +60,18 @@ func jobStatesOf(list []almanacv1.JobState) (states []events.JobState, err error
 	if len(states) > 1 && slices.Contains(states, events.JobRetrying) {
 		return nil, errRetrying("other states")
 	}
-	if len(states) > 1 && slices.Contains(states, events.JobSucceeded) {
-		return nil, fault.New(fault.Invalid, "the state succeeded cannot be combined with other states")
+	if i := slices.IndexFunc(states, events.JobState.InRecords); i >= 0 && len(states) > 1 {
+		return nil, fault.New(fault.Invalid, "the state %v cannot be combined with other states", states[i])
 	}
 	return states, nil
 }
 
 // rejectSucceeded validates the states of a count or a change.
 func rejectSucceeded(m *almanacv1.JobSelector) error {
-	if slices.Contains(m.GetStates(), almanacv1.JobState_JOB_STATE_SUCCEEDED) {
-		return fault.New(fault.Invalid, "succeeded jobs can be listed, but not counted or changed")
+	for _, stated := range m.GetStates() {
+		if state := events.JobState(stated); state.InRecords() {
+			return fault.New(fault.Invalid, "%v jobs can be listed, but not counted or changed", state)
+		}
 	}
 	return nil
 }

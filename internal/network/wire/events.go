@@ -108,8 +108,9 @@ func (x *EventRead) Append(b []byte) []byte {
 	})
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
 	backward := x.DeadLetters != nil && x.DeadLetters.Backward
+	expired := x.Succeeded != nil && x.Succeeded.Expired
 	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil, x.Records != nil,
-		x.Succeeded != nil, x.IDs != nil))
+		x.Succeeded != nil, x.IDs != nil, expired))
 	if x.IDs != nil {
 		b = appendIDQuery(b, x.IDs)
 	}
@@ -149,13 +150,17 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	var hasDeadLetters, backward, hasUnfinished, hasRecords, hasSucceeded, hasIDs bool
-	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords, &hasSucceeded, &hasIDs)
+	var hasDeadLetters, backward, hasUnfinished, hasRecords, hasSucceeded, hasIDs, expired bool
+	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords, &hasSucceeded, &hasIDs,
+		&expired)
 	if hasIDs {
 		x.IDs = readIDQuery(&d)
 	}
 	if hasSucceeded {
 		x.Succeeded = readSucceededQuery(&d)
+		x.Succeeded.Expired = expired
+	} else if expired {
+		d.Fail("only a query for ended jobs can ask for expired ones")
 	}
 	if hasRecords {
 		x.Records = readRecordQuery(&d)

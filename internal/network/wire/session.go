@@ -356,6 +356,13 @@ type Delivery struct {
 	// Unanswered is the number of earlier deliveries whose member went away or missed the ack
 	// deadline.
 	Unanswered uint32
+	// ExpiresInMS is how long the event may still wait for its attempt to start; 0 means forever.
+	// It requires timeline.JobHeadersLevel.
+	ExpiresInMS int64
+}
+
+func (x *SessionEvents) hasExpiry() bool {
+	return slices.ContainsFunc(x.Deliveries, func(d Delivery) bool { return d.ExpiresInMS != 0 })
 }
 
 func (x *SessionEvents) hasUnanswered() bool {
@@ -369,9 +376,15 @@ func (x *SessionEvents) Append(b []byte) []byte {
 			uint64(d.Attempt), uint64(d.Failures), uint64(d.DeadlineMS))
 		return appendEvent(codec.AppendBool(b, d.Replayed), &d.Event)
 	})
-	if x.hasUnanswered() {
+	expires := x.hasExpiry()
+	if expires || x.hasUnanswered() {
 		for i := range x.Deliveries {
 			b = binary.AppendUvarint(b, uint64(x.Deliveries[i].Unanswered))
+		}
+	}
+	if expires {
+		for i := range x.Deliveries {
+			b = binary.AppendVarint(b, x.Deliveries[i].ExpiresInMS)
 		}
 	}
 	return b
@@ -392,8 +405,16 @@ func (x *SessionEvents) Decode(b []byte) error {
 		for i := range x.Deliveries {
 			x.Deliveries[i].Unanswered = d.Uint32()
 		}
-		if !x.hasUnanswered() {
+		if !x.hasUnanswered() && d.Len() == 0 {
 			d.Fail("the optional counts of unanswered deliveries must not all be 0")
+		}
+	}
+	if d.Len() > 0 {
+		for i := range x.Deliveries {
+			x.Deliveries[i].ExpiresInMS = d.Varint()
+		}
+		if !x.hasExpiry() {
+			d.Fail("the optional expiries of deliveries must not all be 0")
 		}
 	}
 	return d.End("SessionEvents")

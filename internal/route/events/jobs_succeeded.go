@@ -10,10 +10,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// readSucceeded lists the succeeded jobs that have a record, the newest first.
+// readSucceeded lists the succeeded jobs that have a record, or the expired ones, the newest first.
 func (l *jobListing) readSucceeded(ctx context.Context, t *catalogue.Topic, partitions part) error {
 	if !l.query.matchesError("") || l.query.boundsFailureTime() {
 		return nil // A succeeded job has no failure, so a scan would find nothing.
+	}
+	state := l.query.States[0]
+	if state == JobExpired {
+		if err := l.router.AwaitKnownLevel(ctx); err != nil {
+			return err
+		}
+		if l.store.Level() < timeline.JobHeadersLevel {
+			return nil // No job has expired yet, and the previous release would reject the query.
+		}
 	}
 	for {
 		page, err := l.succeededPage(ctx, t, partitions)
@@ -21,7 +30,7 @@ func (l *jobListing) readSucceeded(ctx context.Context, t *catalogue.Topic, part
 			return err
 		}
 		for _, s := range page.Jobs {
-			j := Job{State: JobSucceeded, EndedMS: s.End.MS, Job: wire.Job{Partition: s.End.Partition, Event: s.Event}}
+			j := Job{State: state, EndedMS: s.End.MS, Job: wire.Job{Partition: s.End.Partition, Event: s.Event}}
 			if !l.offer(&j) {
 				return errListed
 			}
@@ -42,6 +51,7 @@ func (l *jobListing) succeededPage(
 	ctx context.Context, t *catalogue.Topic, partitions part,
 ) (page timeline.SucceededPage, err error) {
 	q := &timeline.SucceededQuery{Group: l.at.Group, Before: l.at.lastEnd(), Limit: l.readLimit(l.reads == 0)}
+	q.Expired = l.query.only(JobExpired)
 	l.reads++
 	var mu sync.Mutex
 	err = l.eachPart(ctx, t, partitions, func(p part) error {

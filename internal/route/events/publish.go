@@ -58,6 +58,9 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	}
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
+	if err := g.checkJobHeaders(ctx, b.Events); err != nil {
+		return nil, err
+	}
 	p, ok := g.newPublication(ctx, &t, b)
 	if !ok {
 		if err := g.router.CheckRequest(ctx, b.Request); err != nil {
@@ -78,7 +81,7 @@ func (g *Gateway) BeginPublish(
 	ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error),
 ) bool {
 	t, ok := g.topics.get(b.Topic, g.store.Clock().Coarse())
-	if !ok || t.Known == catalogue.LimitsUnknown {
+	if !ok || t.Known == catalogue.LimitsUnknown || g.awaitsJobHeaders(b.Events) {
 		return false
 	}
 	p, ok := g.newPublication(ctx, &t, b)

@@ -21,19 +21,25 @@ const (
 	JobBackoff
 	JobSnoozed
 	JobSucceeded
+	JobExpired
 )
+
+// InRecords reports whether only the records of jobs show this state. It must be selected alone.
+func (s JobState) InRecords() bool { return s == JobSucceeded || s == JobExpired }
 
 // unfinishedStates are the states from which a job may still run by itself. They are disjoint.
 var unfinishedStates = []JobState{JobPending, JobReady, JobRunning, JobBackoff, JobSnoozed}
 
 func (s JobState) String() string {
-	return [...]string{"", "running", "retrying", "dead", "pending", "ready", "backoff", "snoozed", "succeeded"}[s]
+	return [...]string{
+		"", "running", "retrying", "dead", "pending", "ready", "backoff", "snoozed", "succeeded", "expired",
+	}[s]
 }
 
 // Selector selects jobs of a group. A job must match every field that is set. A selector never
 // leaves the gateway, so no node of another release can ignore a part of it.
 type Selector struct {
-	States        []JobState // JobRetrying and JobSucceeded must each be alone
+	States        []JobState // JobRetrying, JobSucceeded and JobExpired must each be alone
 	Partition     *base.Partition
 	Number        *uint64         // of a dead letter; requires Partition, and JobDead as the only state
 	BlocksKey     bool            // requires JobDead as the only state

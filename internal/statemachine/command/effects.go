@@ -27,6 +27,7 @@ type Effects struct {
 	// Acked counts the events that consumer groups have acked. Failed counts the events that failed
 	// and will be retried. Dead counts the events that were moved to the dead-letter queue.
 	Acked, Failed, Dead int
+	Expired             int // events that could not start in time
 	Schedules           []ScheduleChange
 	// Runs, SkippedRuns and OverlappingRuns count the runs of schedules, as timeline.Planned does.
 	// DeferredPlans counts the schedules that could not be planned because of a lock.
@@ -88,6 +89,7 @@ func (fx *Effects) Reset() {
 	clear(fx.Cancelled)
 	clear(fx.Swept)
 	fx.OverQuota, fx.Acked, fx.Failed, fx.Dead, fx.Committed, fx.CommittedBytes = 0, 0, 0, 0, 0, 0
+	fx.Expired = 0
 	fx.Published, fx.Groups, fx.Cancelled, fx.Swept = fx.Published[:0], fx.Groups[:0], fx.Cancelled[:0], fx.Swept[:0]
 	fx.Released, fx.Schedules = fx.Released[:0], fx.Schedules[:0]
 	fx.Recorded = fx.Recorded[:0]
@@ -209,6 +211,9 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 			switch outcomes[len(b.Acks)+j] {
 			case timeline.Dead:
 				fx.Dead++
+				change.Settled = append(change.Settled, b.Failures[j].Position)
+			case timeline.TooLate:
+				fx.Expired++
 				change.Settled = append(change.Settled, b.Failures[j].Position)
 			case timeline.Superseded:
 				change.Settled = append(change.Settled, b.Failures[j].Position)

@@ -28,6 +28,8 @@ type SucceededQuery struct {
 	Group  base.GroupID
 	Before JobEnd
 	Limit  int // how many ends to examine, including those of other groups and outcomes
+	// Expired asks for the jobs that have expired instead. It requires JobHeadersLevel.
+	Expired bool
 }
 
 // Succeeded is a job that has succeeded.
@@ -69,7 +71,7 @@ func ReadSucceeded(
 			return page, nil
 		}
 		p := newPartition(base.PartitionID{Topic: topic, Partition: end.Partition})
-		read, err := page.addIfSucceeded(r, p, groups[end.Partition], end)
+		read, err := page.addIfSelected(r, p, groups[end.Partition], q, end)
 		if err != nil {
 			return page, err
 		}
@@ -82,8 +84,18 @@ func ReadSucceeded(
 	return page, nil
 }
 
-// addIfSucceeded adds the group's job if it has succeeded at `end`. It returns the bytes read.
-func (page *SucceededPage) addIfSucceeded(r storage.Reader, p *partition, g *Group, end JobEnd) (int, error) {
+func (q *SucceededQuery) selects(r *jobRecord) bool {
+	if q.Expired {
+		return r.expired
+	}
+	return r.outcome == StatusSucceeded
+}
+
+// addIfSelected adds the group's job if it has ended at `end`, with the outcome that the query asks
+// for. It returns the bytes read.
+func (page *SucceededPage) addIfSelected(
+	r storage.Reader, p *partition, g *Group, q *SucceededQuery, end JobEnd,
+) (int, error) {
 	record, err := p.readRecord(r, g.Group, end.Position)
 	if err != nil {
 		return 0, err
@@ -92,7 +104,7 @@ func (page *SucceededPage) addIfSucceeded(r storage.Reader, p *partition, g *Gro
 		return 0, nil
 	}
 	size := len(record.result) + len(record.progress)
-	if record.outcome != StatusSucceeded || record.endedMS != end.MS {
+	if !q.selects(record) || record.endedMS != end.MS {
 		return size, nil
 	}
 	state, err := p.deliveryState(r, g, end.Position)

@@ -98,12 +98,16 @@ type jobRecord struct {
 	carried uint32
 
 	outcome   JobStatus // succeeded, cancelled or finished; 0 before that
+	expired   bool      // its expiry has cancelled the job
 	hasResult bool
 	result    []byte
 	// Exactly one of these two times is set.
 	checkMS int64 // when a sweep next checks whether the job has ended
 	endedMS int64 // when the record's retention began
 }
+
+// started reports whether the job's current run has stored a step. r may be nil.
+func (r *jobRecord) started() bool { return r != nil && r.outcome == 0 && r.entries > 0 }
 
 // size returns what the record and its entries count against the topic's size limits.
 func (r *jobRecord) size() uint64 {

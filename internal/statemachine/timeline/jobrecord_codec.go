@@ -14,11 +14,13 @@ const (
 	recordCancelling
 	recordHasCarried
 	recordKnowsKey
+	recordExpired
 )
 
 func (r *jobRecord) flags() byte {
 	return codec.Flag(recordWakesOnChange, r.wakesOnChange) | codec.Flag(recordCancelling, r.cancelling) |
-		codec.Flag(recordHasCarried, r.carried > 0) | codec.Flag(recordKnowsKey, r.knowsKey)
+		codec.Flag(recordHasCarried, r.carried > 0) | codec.Flag(recordKnowsKey, r.knowsKey) |
+		codec.Flag(recordExpired, r.expired)
 }
 
 // format returns the oldest format that can store the record.
@@ -64,6 +66,7 @@ func readRecordHead(d *codec.Reader, r *jobRecord) {
 		if flags&recordHasCarried != 0 {
 			r.carried = d.Uint32()
 		}
+		r.expired = flags&recordExpired != 0
 		r.knowsKey = flags&recordKnowsKey != 0
 		if r.knowsKey {
 			r.keyDigest = d.Uvarint()
@@ -338,11 +341,13 @@ const (
 	viewCancelling
 	viewHasSignalCount
 	viewHasSeed
+	viewExpired // requires JobHeadersLevel
 )
 
 func (j *JobView) flags() byte {
 	return codec.Flag(viewHasResult, j.HasResult) | codec.Flag(viewCancelling, j.Cancelling) |
-		codec.Flag(viewHasSignalCount, j.SignalCount > 0) | codec.Flag(viewHasSeed, j.Seed != "")
+		codec.Flag(viewHasSignalCount, j.SignalCount > 0) | codec.Flag(viewHasSeed, j.Seed != "") |
+		codec.Flag(viewExpired, j.Expired)
 }
 
 // AppendJobView appends the encoding of a job for another node.
@@ -373,6 +378,7 @@ func ReadJobView(d *codec.Reader, j *JobView) {
 	flags := d.Byte()
 	j.HasResult = flags&viewHasResult != 0
 	j.Cancelling = flags&viewCancelling != 0
+	j.Expired = flags&viewExpired != 0
 	if flags&viewHasSignalCount != 0 {
 		j.SignalCount = d.Uint32()
 	}

@@ -30,6 +30,7 @@ func (s *settler) endRecord(pos base.Position, outcome JobStatus) error {
 // of an idle range stands still.
 func (s *settler) setOutcome(r *jobRecord, outcome JobStatus) error {
 	r.outcome = outcome
+	r.expired = false
 	r.checkMS = max(s.clockMS, 1)
 	r.endedMS = 0
 	return s.records().put(r)
@@ -103,7 +104,7 @@ func (s *settler) endSettledRecord(pos base.Position, outcome Outcome) error {
 	if err != nil {
 		return err
 	}
-	if r == nil || r.outcome == StatusCancelled {
+	if r == nil || (r.outcome == StatusCancelled && !r.expired) {
 		return nil
 	}
 	if r.outcome != 0 { // The record is from before a replay, whose run has written nothing.

@@ -46,6 +46,7 @@ type JobView struct {
 	Result          []byte
 	Steps, Signals  []Entry
 	Cancelling      bool
+	Expired         bool
 	SignalCount     uint32
 	Seed            string // the event's HeaderSeed
 }
@@ -282,6 +283,7 @@ func (j *JobView) addRecord(r *jobRecord) {
 		return
 	}
 	j.Status = r.outcome
+	j.Expired = r.expired
 	j.EndedMS = r.endedMS
 	j.HasResult = r.hasResult
 	j.Result = r.result

@@ -119,6 +119,8 @@ func newRecordWriter(env Env, committed base.Timestamp) recordWriter {
 	// A transaction can bring a write to a range whose level lags. Records imply these rules.
 	env.rules.longLists = true
 	env.rules.retryDetails = true
+	// A workflow that restarts has begun its work, even if it has no step yet.
+	env.rules.jobHeaders = false
 	return recordWriter{Env: env, committed: committed}
 }
 
@@ -306,17 +308,25 @@ func (s *groupWriter) open(pos base.Position) (*jobRecord, Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return nil, Already, nil
 	}
-	if old != nil { // A replay or a reset has restarted the job.
+	r, err := s.replaceRecord(old, e)
+	return r, 0, err
+}
+
+// replaceRecord returns a new record for an event, which is not stored yet. It deletes `old`, the
+// record from before a replay or a reset, unless that is nil.
+func (s *settler) replaceRecord(old *jobRecord, e *Event) (*jobRecord, error) {
+	if old != nil {
 		if err := s.records().remove(old); err != nil {
-			return nil, 0, err
+			return nil, err
 		}
 	}
-	r := &jobRecord{position: pos, handle: e.Handle, messageID: e.MessageID, checkMS: s.clockMS + checkIntervalMS}
+	r := &jobRecord{position: e.Position, handle: e.Handle, messageID: e.MessageID}
+	r.checkMS = s.clockMS + checkIntervalMS
 	if s.rules.keyedIDs && e.MessageID != "" {
 		r.keyDigest = KeyDigest(e.OrderingKey)
 		r.knowsKey = true
 	}
-	return r, 0, nil
+	return r, nil
 }
 
 // write applies a write that leaves its delivery running.

@@ -38,6 +38,8 @@ const (
 	ReplaceLevel = 10
 	// DeadWorkflowLevel is the feature level from which every plain cancel spares a dead workflow.
 	DeadWorkflowLevel = 10
+	// JobHeadersLevel is the feature level that introduced HeaderAttempts and HeaderExpires.
+	JobHeadersLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -67,6 +69,8 @@ type rules struct {
 	rejectLateSignals bool // a late signal rejects its transaction, and only holdingGroups keep a workflow open
 
 	keyedIDs bool // a job's name includes its key, and dedup_holder.go decides who may take it
+
+	jobHeaders bool // an event's headers can limit its attempts, and make it expire
 
 	newestWins bool // a replacement ends the due events with its name, or waits for their attempts
 
@@ -102,6 +106,8 @@ func rulesAt(level uint32) rules {
 		rejectLateSignals: level >= UnreadSignalsLevel,
 
 		keyedIDs: level >= KeyedIDLevel,
+
+		jobHeaders: level >= JobHeadersLevel,
 
 		newestWins: level >= ReplaceLevel,
 

@@ -101,9 +101,18 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		entry.IDHash = s.idHash(&e)
 		entry.RetryDetails.add(f.Kind, s.clockMS)
 	}
-	reason := entry.add(&s.g.Policy, f, s.clockMS)
+	reason := entry.add(s.policyFor(&e, f.Kind), f, s.clockMS)
 	if reason == DeadByRequest && f.DelayMS == NoAttemptsLeft && s.rules.deadLettersBlock {
 		reason = DeadAttempts
+	}
+	if reason == 0 && f.Kind != FailureAside {
+		late, err := s.missesExpiry(&e, &entry)
+		if err != nil {
+			return 0, err
+		}
+		if late {
+			return TooLate, s.expire(&e, listed)
+		}
 	}
 	switch {
 	case reason != 0:

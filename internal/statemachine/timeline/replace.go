@@ -59,8 +59,7 @@ func Obsolete(r storage.Reader, id base.PartitionID, g *Group, e *Event) (bool, 
 	if err != nil {
 		return false, err
 	}
-	started := record != nil && record.outcome == 0 && record.entries > 0
-	return !started, nil
+	return !record.started(), nil
 }
 
 // newestWithName returns the newest event with a name, or nil. Once the name has expired, it finds

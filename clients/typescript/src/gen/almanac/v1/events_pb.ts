@@ -754,9 +754,12 @@ export type NewEvent = Message<"almanac.v1.NewEvent"> & {
    * The event's headers, which are delivered together with the payload. Two of them instruct the
    * cluster. Each takes a positive decimal number, and needs feature level 10:
    *
-   *   - "almanac-attempts" takes the place of GroupPolicy.max_attempts, up to 1,000,000.
+   *   - "almanac-attempts" takes the place of GroupPolicy.max_attempts, up to 1,000,000. A number
+   *     below the group's takes effect only with a nack, because a delivery can miss its deadline
+   *     without having started.
    *   - "almanac-expires-ms" is how long after its due time an attempt may still start. A group
-   *     that reaches the event later ends it as expired, unless the job has stored a step.
+   *     that reaches the event later ends it as expired, unless the job has stored a step, or was
+   *     redriven or replayed.
    *
    * @generated from field: repeated almanac.v1.Header headers = 2;
    */

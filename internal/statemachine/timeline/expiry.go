@@ -1,0 +1,87 @@
+package timeline
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// A job with HeaderExpires ends instead of starting late. "Expiry" in RECORDS.md explains this
+// file.
+
+// TooLate is the outcome of a failure that has ended an expired job, in place of a retry.
+const TooLate Outcome = 20
+
+// ExpiryMS returns the last time at which a group may start an attempt of an event, or 0 if there
+// is no such limit. A job with a stored step may be half done, so it has none.
+func ExpiryMS(r storage.Reader, id base.PartitionID, g base.GroupID, e *Event) (int64, error) {
+	lifetimeMS := expiresHeader.value(e.Headers)
+	if lifetimeMS == 0 {
+		return 0, nil
+	}
+	record, err := newPartition(id).readRecord(r, g, e.Position)
+	if err != nil {
+		return 0, err
+	}
+	if record.started() {
+		return 0, nil
+	}
+	return e.Position.DueMS + lifetimeMS, nil
+}
+
+// missesExpiry reports whether the next attempt of an event would start too late. An operator who
+// retries or replays a job wants it to run all the same.
+func (s *settler) missesExpiry(e *Event, next *Retry) (bool, error) {
+	if !s.rules.jobHeaders || next.Replayed {
+		return false, nil
+	}
+	expiryMS, err := ExpiryMS(s.v, s.p.id, s.g.Group, e)
+	return expiryMS != 0 && next.NotBeforeMS > expiryMS, err
+}
+
+// expire ends a job as cancelled in this group. `listed` is true if it is in the retry list.
+func (s *settler) expire(e *Event, listed bool) error {
+	r, err := s.records().get(e.Position)
+	if err != nil {
+		return err
+	}
+	if r == nil || r.outcome != 0 {
+		r, err = s.replaceRecord(r, e)
+		if err != nil {
+			return err
+		}
+	}
+	r.expired = true
+	r.end(StatusCancelled, s.clockMS)
+	if err := s.records().put(r); err != nil {
+		return err
+	}
+	if err := s.releaseExpiredID(e); err != nil {
+		return err
+	}
+	if !listed {
+		return nil
+	}
+	return s.removeRetry(e.Position)
+}
+
+// releaseExpiredID frees a job's ID, as a cancel does, unless another group may have done its work.
+func (s *settler) releaseExpiredID(e *Event) error {
+	if e.MessageID == "" {
+		return nil
+	}
+	groups, err := s.p.holdingGroups(s.v)
+	if err != nil {
+		return err
+	}
+	if len(groups) != 1 || groups[0].Group != s.g.Group {
+		return nil
+	}
+	ids := newEditor(s.Env)
+	if err := ids.open(s.p.id); err != nil {
+		return err
+	}
+	if err := ids.releaseID(s.nameOf(e.MessageID, e.OrderingKey), e.Position, e); err != nil {
+		return err
+	}
+	return ids.close()
+}
