@@ -334,7 +334,7 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 		{"restore", newer, "--topic", "t=from-a-new-cluster", "--no-throttle"},
 		{"dlq", "redrive", "other", "--group", "snoozed", "--blocking"},
 		{"cluster", "set", "cronos-send-batches", "on"},
-		{"event", "publish", "other", "late", "--delay", "1h", "--header", "almanac-attempts=3"},
+		{"event", "publish", "other", "late", "--in", "1h", "--header", "almanac-attempts=3"},
 		{"schedule", "put", "other", "expiring", "--cron", "@yearly", "--header", "almanac-expires-ms=1000"},
 	}
 	u.wantFailure(run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", newer), "format 6")
