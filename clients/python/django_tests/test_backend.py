@@ -81,11 +81,6 @@ def test_retry_chooses_its_delay_and_keeps_the_class_of_its_cause(node, tasks):
     default_task_backend.handle(result.id).cancel()
 
 
-def test_expires_of_the_settings_is_the_default_of_an_enqueue(node, tasks):
-    queue, _, id = tasks.urgent_only.enqueue().id.partition(":")
-    assert node.client.get_event(queue, id=id).headers["almanac-expires-ms"] == b"60000"
-
-
 def test_expires_is_refused_before_the_commit_in_an_old_cluster(tasks, monkeypatch):
     monkeypatch.setattr("almanac._transport.levels._JOB_CONTROL_LEVEL", 99)
     monkeypatch.setattr(api, "LevelRequest", lambda at_least=0, new=api.LevelRequest: new())  # The node would wait.
@@ -606,6 +601,21 @@ def test_run_after_and_cron_rules_follow_the_time(node, tasks):
     node.advance(timedelta(days=6))  # The event's ID has now expired.
     assert tasks.add.get_result(result.id).args == [1, 2]
     assert tasks.add.get_result(failing.id).status == "FAILED"
+
+
+@pytest.mark.parametrize("backend", ["default", "outbox"])
+def test_job_that_misses_the_expiry_of_its_settings_has_failed(node, tasks, backend):
+    queue = default_task_backend.client.queue("default")
+    queue.pause()
+    try:
+        result = tasks.urgent_only.using(backend=backend).enqueue()
+        until(lambda: default_task_backend.handle(result.id).info().status == "ready")
+        node.advance(61)
+    finally:
+        queue.resume()
+    assert finished(result).status == "FAILED"
+    assert result.errors[0].exception_class is JobError
+    assert "has expired" in result.errors[0].traceback
 
 
 def test_large_result_outlives_its_event(tasks, monkeypatch):

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 from workflows import TIMEOUT, error_of, fail
 
-from almanac import StepError
+from almanac import JobError, Retry, StepError
 from almanac._core.job_headers import decode_attempts
 
 HOUR = timedelta(hours=1)
@@ -20,6 +20,13 @@ def test_attempts_of_a_job_replace_those_of_its_task(almanac, name):
             seen.clear()
             error_of(task.using(attempts=9).using(attempts=own).enqueue())
             assert seen == expected
+
+
+def test_job_may_have_more_attempts_than_its_group(almanac, name):
+    queue = almanac.queue(name)
+    task = queue.task(name="t")(lambda: almanac.current_job().attempt == 60 or fail(Retry(0)))
+    with almanac.start_serving([queue]):
+        assert task.using(attempts=60).enqueue().result(TIMEOUT)
 
 
 def test_worker_ignores_invalid_attempts():
@@ -68,6 +75,35 @@ def test_limits_reach_only_the_jobs_that_state_them(almanac, name):
         results = parent.using(attempts=7, expires=900).enqueue().result(TIMEOUT)
     assert results == [["", "3600000"], ["2", "600000"], ["", ""], ["", ""]]
     assert almanac.get_schedule(name, "task.limits").headers["almanac-expires-ms"] == b"3600000"
+
+
+def test_late_job_expires_without_running(almanac_node, until):
+    almanac = almanac_node.client
+    parents, queue = almanac.queue("parents"), almanac.queue("codes")
+    ran = []
+    send = queue.task(name="send", expires=HOUR)(lambda name: ran.append(name))
+
+    @parents.workflow
+    def parent(flow):
+        [error] = flow.run_all("send", [send.prepare("child")])
+        return [error.status, error.expired, error.message]
+
+    almanac_node.serve([parents])
+    waiting = parent.enqueue()
+    late, patient = send.enqueue("late"), send.using(expires=3 * HOUR).enqueue("patient")
+    until(lambda: queue.jobs.count(state="ready") == 3)
+    almanac_node.advance(2 * HOUR)
+    almanac_node.serve([queue])
+
+    with pytest.raises(JobError, match="has expired") as raised:
+        late.result(TIMEOUT)
+    assert (raised.value.status, raised.value.expired) == ("cancelled", True)
+    assert (late.info().status, late.info().expired) == ("cancelled", True)
+    patient.result(TIMEOUT)
+    almanac_node.advance(HOUR)  # The parent checks its children at intervals.
+    assert waiting.result(TIMEOUT) == ["cancelled", True, raised.value.message]
+    assert ran == ["patient"]
+    assert sorted(job.json()["args"] for job in queue.jobs.list(state="expired")) == [["child"], ["late"]]
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ DATABASES = {
 }
 DATABASES["other"] = dict(DATABASES["default"])
 CLIENT = {"endpoints": os.environ["SHOP_ALMANAC"]}
+EXPIRING = {"shop.tasks.urgent_only": {"expires": 60}}
 TASKS = {
     "default": {
         "BACKEND": "almanac.django.AlmanacBackend",
@@ -25,12 +26,15 @@ TASKS = {
                 "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.step_in_atomic": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.throttled": {"attempts": 2, "backoff": 0.001},
-                "shop.tasks.urgent_only": {"expires": 60},
+                **EXPIRING,
                 "shop.tasks.tick": {"cron": "@daily", "overlap": False},
                 "shop.workflows.order": {"attempts": 2, "backoff": 0.001},
                 "shop.workflows.audit": {"cron": "@yearly"},
             },
         },
     },
-    "outbox": {"BACKEND": "almanac.django.AlmanacBackend", "OPTIONS": {"CLIENT": CLIENT, "OUTBOX": "default"}},
+    "outbox": {
+        "BACKEND": "almanac.django.AlmanacBackend",
+        "OPTIONS": {"CLIENT": CLIENT, "OUTBOX": "default", "TASKS": EXPIRING},
+    },
 }
