@@ -44,6 +44,11 @@ func (d *Dispatcher) NextReady() int64 {
 	return next
 }
 
+// HasCredit reports whether any session has flow-control credits.
+func (d *Dispatcher) HasCredit() bool {
+	return slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 })
+}
+
 // Pump delivers due events to the sessions that have flow-control credits. It returns true if more
 // events are ready.
 //
@@ -68,7 +73,7 @@ func (d *Dispatcher) Pump(
 		}
 		more = more || unprepared
 	}
-	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
+	if !d.HasCredit() {
 		return more, nil
 	}
 	// The partitions of a session share its credits. A rotation could fall into step with a
@@ -99,7 +104,6 @@ func (d *Dispatcher) Pump(
 				return false, nil
 			}
 		}
-		l.backlogged = false
 		picked, err := l.pick(r, clockMS, nowMS, opts)
 		if err != nil {
 			return false, err

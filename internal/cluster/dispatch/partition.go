@@ -24,6 +24,7 @@ type partitionDispatcher struct {
 	skipMarks     bool
 	more          bool  // there may be due events that have not been read yet
 	backlogged    bool  // the last read has left due events unread
+	lastRead      int   // number of events in the last read, which predicts the next
 	nextMS        int64 // lower bound on the due time of all unread events, in Unix milliseconds
 	busy          bool  // l is in Dispatcher.busy
 	retriesUnread bool  // the retry list has not been read yet, because memory was low

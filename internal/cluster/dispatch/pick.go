@@ -157,11 +157,9 @@ func (l *partitionDispatcher) pickNew(
 ) ([]pick, error) {
 	for l.more && l.nextMS <= nowMS {
 		from := l.scan
-		read := 0
 		l.nextMS = 0
-		var fresh []timeline.Event
+		fresh := make([]timeline.Event, 0, min(n, l.lastRead))
 		unread, err := timeline.ScanDue(r, l.partition, from, clockMS, n, maxBytes, func(ev timeline.Event) bool {
-			read++
 			if ev.Position.DueMS > nowMS {
 				l.nextMS = ev.Position.DueMS
 				return false
@@ -176,18 +174,16 @@ func (l *partitionDispatcher) pickNew(
 			return nil, err
 		}
 		l.backlogged = unread && l.nextMS == 0
+		l.lastRead = len(fresh)
 		if l.skipMarks {
 			fresh, err = l.unsettled(r, from, fresh)
 			if err != nil {
 				return nil, err
 			}
 		}
-		if read == 0 {
-			l.more = false
-			l.skipMarks = false
-		}
 		l.catchUp()
 		before := len(picked)
+		picked = slices.Grow(picked, len(fresh))
 		for _, ev := range fresh {
 			if it := l.items[ev.Position]; it != nil { // a member has it from an earlier leader
 				if !it.listed() {
@@ -230,6 +226,11 @@ func (l *partitionDispatcher) pickNew(
 			if !expired {
 				picked = append(picked, pick{it, ev})
 			}
+		}
+		if !unread && l.nextMS == 0 {
+			l.more = false
+			l.skipMarks = false
+			l.catchUp()
 		}
 		if len(fresh) > 0 {
 			l.skipping = l.queued > 0 && 2*(len(picked)-before) < len(fresh)
