@@ -32,14 +32,17 @@ func (u inFlightCommands) noteTime(now clock.Mono) {
 	}
 }
 
-// prune removes the commands that have been applied, and reports how long each was in flight.
-func (u *inFlightCommands) prune(applied uint64, now clock.Mono, committed func(time.Duration)) {
+// prune removes the commands that have been applied, and reports how long each was in flight. It
+// returns when the last of them was appended, or 0 if there is none.
+func (u *inFlightCommands) prune(applied uint64, now clock.Mono, committed func(time.Duration)) (last clock.Mono) {
 	n := 0
 	for ; n < len(*u) && (*u)[n].index <= applied; n++ {
-		committed(now.Sub(cmp.Or((*u)[n].at, now)))
+		last = cmp.Or((*u)[n].at, now)
+		committed(now.Sub(last))
 	}
 	clear((*u)[:n])
 	*u = (*u)[n:]
+	return last
 }
 
 // changes reports whether the command may affect a read of the given spans. It decodes the write

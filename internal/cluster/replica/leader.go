@@ -67,11 +67,8 @@ type leaderState struct {
 	raisingLevel     bool // a KindRaiseFeature command for the dispatcher is in flight
 
 	effects command.Effects // side effects of the entries that are being applied
-	// dispatchConfirmSince is when the next batch of events started to wait for delivery, or 0 if
-	// no batch is waiting. A batch waits until this replica has confirmed that it is still the
-	// leader.
-	dispatchConfirmSince clock.Mono
-	round                dispatchRound // the current round of deliveries; a field, so that it needs no allocation
+	batch   nextBatch
+	round   dispatchRound // the current round of deliveries; a field, so that it needs no allocation
 }
 
 // startLeading creates the leader state, after the first entry of the term has been applied.
@@ -286,6 +283,7 @@ func (l *leaderState) work(now clock.Mono) bool {
 		d.run(now)
 	}
 	more := l.dispatchDue(now) || l.shouldFetch()
+	l.batch.endIteration(now, l.events != nil && l.events.HasCredit())
 	l.inFlight.noteTime(now)
 	return more
 }
@@ -294,7 +292,7 @@ func (l *leaderState) work(now clock.Mono) bool {
 // applied and made visible to readers.
 func (l *leaderState) applied(now clock.Mono) {
 	l.noteProgress(now)
-	l.inFlight.prune(l.r.state.Applied.Index, now, l.r.opts.Observe.CommandCommitted)
+	appendedAt := l.inFlight.prune(l.r.state.Applied.Index, now, l.r.opts.Observe.CommandCommitted)
 	// With no further entry to carry the commit index, the protocol would delay it by some
 	// milliseconds, and with it the watches on other replicas.
 	if now < l.r.changes.followerWatchesUntil && len(l.inFlight) == 0 {
@@ -345,6 +343,7 @@ func (l *leaderState) applied(now clock.Mono) {
 	for _, e := range fx.Published {
 		if e.Due {
 			l.events.Raised(e.Partition)
+			l.batch.appendedAt = appendedAt
 		}
 	}
 }
