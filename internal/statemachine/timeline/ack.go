@@ -136,6 +136,7 @@ func settleBatch(env Env, b *SettleBatch, out []Outcome) error {
 		return nil
 	}
 	s := newSettler(env, p, &g)
+	s.skipsRuns = g.RecordBytes == 0
 	if err := s.settle(b, out); err != nil {
 		return err
 	}
@@ -205,6 +206,7 @@ type settler struct {
 	p            *partition
 	g            Group
 	prevalidated bool   // a transaction's prewrite has already validated the acks
+	skipsRuns    bool   // see skipRun
 	generation   uint64 // that of the deliveries
 	pending      []settlement
 	events       *positions

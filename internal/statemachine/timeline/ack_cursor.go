@@ -30,8 +30,11 @@ func (s *settler) walk() (err error) {
 // command's acks and failures, so that those acks never have to be stored.
 func (s *settler) advance() error {
 	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
+		s.finishMissing(s.events.at)
+		if err := s.skipRun(); err != nil {
+			return err
+		}
 		pos := s.events.at
-		s.finishMissing(pos)
 		settled, err := s.unmark(pos)
 		if err != nil {
 			return err

@@ -85,9 +85,16 @@ func (w *positions) seek(pos base.Position) {
 		w.next()
 	}
 	if w.ok && w.at.Compare(pos) < 0 {
-		w.key = keys.AppendPosition(append(w.key[:0], w.prefix...), pos)
-		w.decodeCurrent(w.it.SeekGE(w.key))
+		w.jump(pos)
 	}
+}
+
+// jump moves in either direction to the first position at or after pos, and reports whether that is
+// pos itself.
+func (w *positions) jump(pos base.Position) bool {
+	w.key = keys.AppendPosition(append(w.key[:0], w.prefix...), pos)
+	w.decodeCurrent(w.it.SeekGE(w.key))
+	return w.ok && w.at == pos
 }
 
 // value returns the value at the current position, valid until the next move.
