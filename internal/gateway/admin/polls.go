@@ -14,17 +14,27 @@ func (s *Server) countUnaryEvents(req, resp any) {
 		}
 	case *almanacv1.UpdateDeliveriesRequest:
 		updated, _ := resp.(*almanacv1.UpdateDeliveriesResponse)
-		s.countSettled(r.GetTopic(), r.GetGroup(), updated.GetResults())
+		s.CountSettled(r.GetTopic(), r.GetGroup(), updated.GetResults())
 	case *almanacv1.CommitRequest:
 		s.countCommitted(acksOf(r))
 	}
 }
 
-func (s *Server) countSettled(topic, group string, results []*almanacv1.Settled) {
-	for _, r := range results {
-		if r.GetOutcome() != almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED {
-			s.CountAck(topic, group,
-				&almanacv1.AckResult{Error: r.GetError(), Outcomes: []almanacv1.AckOutcome{r.GetOutcome()}})
+// CountSettled counts the results of a group's acks and nacks.
+func (s *Server) CountSettled(topic, group string, results []*almanacv1.Settled) {
+	for len(results) > 0 {
+		outcome, failure := results[0].GetOutcome(), results[0].GetError()
+		n := 1 // Equal results are counted at once.
+		for n < len(results) && results[n].GetOutcome() == outcome && results[n].GetError() == failure {
+			n++
+		}
+		results = results[n:]
+		if outcome == almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED {
+			continue
+		}
+		done := s.metrics.ack(&almanacv1.AckResult{Error: failure, Outcomes: []almanacv1.AckOutcome{outcome}}, n)
+		if done > 0 {
+			s.groups.add(groupName{topic, group}, 0, done, 0)
 		}
 	}
 }

@@ -195,13 +195,6 @@ func (s *Server) CountDelivered(topic, group string, d *almanacv1.Deliveries) {
 	s.groups.add(groupName{topic, group}, len(d.GetEvents()), 0, s.delivered(d))
 }
 
-// CountAck counts the result of an ack or nack of one event.
-func (s *Server) CountAck(topic, group string, r *almanacv1.AckResult) {
-	if done := s.metrics.ack(r, 1); done > 0 {
-		s.groups.add(groupName{topic, group}, 0, done, 0)
-	}
-}
-
 // CountPublished counts the events of a publish request by their outcome.
 func (s *Server) CountPublished(accepted, duplicate, failed int) {
 	s.metrics.countPublished(accepted, duplicate, failed)

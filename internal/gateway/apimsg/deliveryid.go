@@ -30,7 +30,11 @@ func IDOf(d *wire.Delivery, to base.GroupID) DeliveryID {
 }
 
 // String encodes the ID as the opaque, checksummed string that clients see.
-func (d DeliveryID) String() string { return string(d.appendText(nil, nil)) }
+func (d DeliveryID) String() string {
+	const usualBytes = 32
+	var text [maxDeliveryID]byte
+	return string(d.appendText(text[:0], make([]byte, 0, usualBytes)))
+}
 
 // appendText appends the ID's string to `text`. It overwrites the buffer `scratch`.
 func (d DeliveryID) appendText(text, scratch []byte) []byte {

@@ -31,8 +31,11 @@ func MemberName(ctx context.Context, name string) (string, error) {
 // Update validates the update of a polled delivery. It returns a claim for an extension, nothing
 // for an ack, and a failure otherwise.
 func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Failure, claims []wire.Claim, err error) {
-	at := []*almanacv1.Position{{DueMs: id.Position.DueMS, Sequence: id.Position.Seq}}
-	nack := &almanacv1.Nack{Positions: at, Attempts: []uint32{id.Attempt}, DelayMs: u.DurationMs, Error: u.Error}
+	var nack *almanacv1.Nack
+	if u.Action != almanacv1.DeliveryAction_DELIVERY_ACTION_ACK { // An ack allocates nothing.
+		at := []*almanacv1.Position{{DueMs: id.Position.DueMS, Sequence: id.Position.Seq}}
+		nack = &almanacv1.Nack{Positions: at, Attempts: []uint32{id.Attempt}, DelayMs: u.DurationMs, Error: u.Error}
+	}
 	// A field without effect is rejected, because the caller probably meant another action.
 	takesDuration, takesError := false, false
 	switch u.Action {
@@ -52,8 +55,8 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 	case almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND:
 		takesDuration = true
 		claims, err = Extensions(&almanacv1.SubscribeExtend{
-			Partition: uint32(id.Partition.Partition), Positions: at, ByMs: u.DurationMs, Generation: id.Generation,
-			Attempts: nack.Attempts,
+			Partition: uint32(id.Partition.Partition), Positions: nack.Positions, ByMs: u.DurationMs,
+			Generation: id.Generation, Attempts: nack.Attempts,
 		}, 1)
 		if err != nil {
 			return nil, nil, err
@@ -66,16 +69,16 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 	if len(failures) > 0 {
 		failures[0].Member = id.Member.ID
 	}
-	name := strings.ToLower(strings.TrimPrefix(u.Action.String(), "DELIVERY_ACTION_"))
+	name := func() string { return strings.ToLower(strings.TrimPrefix(u.Action.String(), "DELIVERY_ACTION_")) }
 	switch {
 	case u.DurationMs != 0 && !takesDuration:
-		err = fault.New(fault.Invalid, "the action %s takes no duration", name)
+		err = fault.New(fault.Invalid, "the action %s takes no duration", name())
 	case u.Error != "" && !takesError:
-		err = fault.New(fault.Invalid, "the action %s takes no error text", name)
-	case u.Exhausted && !nack.GiveUp:
-		err = fault.New(fault.Invalid, "the action %s does not take `exhausted`", name)
+		err = fault.New(fault.Invalid, "the action %s takes no error text", name())
+	case u.Exhausted && !nack.GetGiveUp():
+		err = fault.New(fault.Invalid, "the action %s does not take `exhausted`", name())
 	case u.Sequence != 0 && claims == nil:
-		err = fault.New(fault.Invalid, "the action %s takes no sequence number", name)
+		err = fault.New(fault.Invalid, "the action %s takes no sequence number", name())
 	}
 	return failures, claims, err
 }

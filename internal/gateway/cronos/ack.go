@@ -195,10 +195,7 @@ func (s *eventServer) updateDeliveries(
 			results = append(results, response.Results...)
 		}
 	}
-	for _, result := range results {
-		s.opts.Metrics.CountAck(name.topic, name.group,
-			&almanacv1.AckResult{Error: result.Error, Outcomes: []almanacv1.AckOutcome{result.Outcome}})
-	}
+	s.opts.Metrics.CountSettled(name.topic, name.group, results)
 	return results
 }
 

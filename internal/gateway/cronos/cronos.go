@@ -5,10 +5,12 @@ package cronos
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/api/cronosdb"
@@ -56,7 +58,7 @@ type Limits struct {
 type Metrics interface {
 	CountPublished(accepted, duplicate, failed int)
 	CountDelivered(topic, group string, deliveries *almanacv1.Deliveries)
-	CountAck(topic, group string, result *almanacv1.AckResult)
+	CountSettled(topic, group string, results []*almanacv1.Settled)
 }
 
 // Server serves the API. It is safe for concurrent use.
@@ -153,7 +155,7 @@ func splitID(e *timeline.Event) (id string, headers []timeline.Header) {
 	return e.MessageID, e.Headers
 }
 
-// eventOf converts a stored event. The result shares the payload.
+// eventOf converts a stored event, for sending only. The result shares the payload.
 func eventOf(topic string, p base.Partition, e *timeline.Event) *cronosdb.Event {
 	id, headers := splitID(e)
 	to := &cronosdb.Event{
@@ -161,13 +163,25 @@ func eventOf(topic string, p base.Partition, e *timeline.Event) *cronosdb.Event 
 		CreatedTs: e.Revision.Millis(), Offset: int64(e.Position.Seq), PartitionId: int32(p),
 		Term: termOf(p, e.Position),
 	}
-	if len(headers) > 0 {
-		to.Meta = make(map[string]string, len(headers))
-	}
-	for _, h := range headers {
-		if !timeline.IsHiddenHeader(h.Name) {
-			to.Meta[validText(h.Name)] = validText(string(h.Value))
-		}
-	}
+	to.ProtoReflect().SetUnknown(encodeMeta(headers))
 	return to
+}
+
+// encodeMeta returns the encoding of an event's field `meta`. The protobuf library handles maps by
+// reflection, which costs more than all other fields together, but it simply copies unknown fields.
+func encodeMeta(headers []timeline.Header) (b []byte) {
+	const metaField, keyField, valueField = 5, 1, 2
+	for _, h := range headers {
+		if timeline.IsHiddenHeader(h.Name) {
+			continue
+		}
+		key, value := validText(h.Name), validText(string(h.Value))
+		size := protowire.SizeTag(keyField) + protowire.SizeBytes(len(key)) +
+			protowire.SizeTag(valueField) + protowire.SizeBytes(len(value))
+		b = slices.Grow(b, protowire.SizeTag(metaField)+protowire.SizeBytes(size))
+		b = protowire.AppendVarint(protowire.AppendTag(b, metaField, protowire.BytesType), uint64(size))
+		b = protowire.AppendString(protowire.AppendTag(b, keyField, protowire.BytesType), key)
+		b = protowire.AppendString(protowire.AppendTag(b, valueField, protowire.BytesType), value)
+	}
+	return b
 }

@@ -26,9 +26,8 @@ type deliveryID struct {
 
 // String joins the parts with slashes, which none of them can contain.
 func (d *deliveryID) String() string {
-	text := d.first.String() + "/" + d.topic + "/" + d.group
 	if d.member == 0 {
-		return text
+		return d.first.String() + "/" + d.topic + "/" + d.group
 	}
 	b := binary.AppendUvarint(make([]byte, 0, binary.MaxVarintLen64+2*len(d.others)), d.member)
 	last := d.first.Position
@@ -36,7 +35,7 @@ func (d *deliveryID) String() string {
 		b = binary.AppendVarint(binary.AppendVarint(b, at.DueMS-last.DueMS), int64(at.Seq-last.Seq))
 		last = at
 	}
-	return text + "/" + base64.RawURLEncoding.EncodeToString(b)
+	return d.first.String() + "/" + d.topic + "/" + d.group + "/" + base64.RawURLEncoding.EncodeToString(b)
 }
 
 // all yields the ID of each event's delivery.

@@ -1,6 +1,8 @@
 package subscription
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -49,6 +51,7 @@ type queued struct {
 func (b *buffer) add(from *rangeSubscription, first uint64, deliveries []wire.Delivery, now clock.Mono) int {
 	sizes, sum := b.weigh(deliveries)
 	n := b.reserveBatch(sizes, sum)
+	b.queue = slices.Grow(b.queue, n)
 	for i := range n {
 		b.queue = append(b.queue, queued{
 			from: from, number: first + uint64(i), delivery: deliveries[i], bytes: sizes[i], at: now,
