@@ -26,6 +26,7 @@ import type {
   StoredEvent,
 } from "./events/events.js";
 import * as events from "./events/events.js";
+import { requirementOf } from "./events/instructions.js";
 import { Publisher } from "./events/publisher.js";
 import type { JobState, SignalOutcome } from "./events/records.js";
 import * as records from "./events/records.js";
@@ -49,7 +50,7 @@ import type {
 import * as keys from "./keys/keys.js";
 import { parseHandle, type TaskHandle } from "./tasks/handle.js";
 import { Queue } from "./tasks/queue.js";
-import { type ServeOptions, taskSources } from "./tasks/serve.js";
+import { type ServeOptions, taskSources, type WeightedQueue } from "./tasks/serve.js";
 import type { QueueOptions } from "./tasks/settings.js";
 import { currentRevision, type Transaction, transact } from "./transactions/transaction.js";
 import { type CallOptions, type Policy, policyOf } from "./transport/call.js";
@@ -153,10 +154,11 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Starts a worker, which first applies the settings and cron rules of the queues. A free slot
-   * takes a job of the first queue that has one ready.
+   * takes a job of the first queue that has one ready. With weights, as in `[[events, 4], [reports, 1]]`,
+   * the queues that have jobs share the starts in that proportion.
    * The worker ends if it cannot apply the settings, or if all its queues are deleted or forbidden.
    */
-  serve(queues: readonly Queue[], options: ServeOptions = {}): Worker {
+  serve(queues: readonly Queue[] | readonly WeightedQueue[], options: ServeOptions = {}): Worker {
     return this.#startWorker(taskSources(this, this.#keyspace, queues, options), options);
   }
 
@@ -361,7 +363,7 @@ export class Almanac implements AsyncDisposable {
     return records.decodeResult(await poller.wait(event, options));
   }
 
-  /** Returns the current status and progress of a job. */
+  /** Returns the status, the progress and the attempts of a job, and why it waits. */
   async getJob<T = unknown>(
     topic: string,
     group: string,
@@ -398,6 +400,8 @@ export class Almanac implements AsyncDisposable {
   async putSchedule(topic: string, name: string, options: ScheduleDefinition & CallOptions): Promise<Schedule> {
     checkOptions("putSchedule", options);
     const request = { topic, name, definition: encodeDefinition(options) };
+    const requirement = requirementOf(request.definition.headers ?? []);
+    if (requirement) await this.#connection.requireLevel(requirement, write(options));
     return decodeSchedule((await this.#connection.call(Schedules.method.put, request, write(options))).schedule);
   }
 

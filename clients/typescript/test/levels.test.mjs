@@ -104,3 +104,27 @@ test("a stream that sets a newer field fails", async (t) => {
   const { list } = withNewField(Events.method.list.input.name, "topic");
   await assert.rejects(collect(client.stream(list, { topic: "t" })), /topic needs feature level 10/);
 });
+
+test("attempts, expires and stats are refused below level 10, and other jobs of the batch are not", async (t) => {
+  const cluster = { level: 9 };
+  const { client } = await clientOf(t, cluster);
+  const queue = client.queue("instructions");
+  const task = queue.task("t");
+  const tooNew = (feature) => ({ reason: "unimplemented", message: new RegExp(`${feature} needs feature level 10`) });
+  await Promise.all([
+    assert.rejects(task.using({ attempts: 2 }).enqueue(), tooNew("attempts")),
+    task.enqueue(),
+    assert.rejects(task.using({ expires: "1h" }).enqueueMany([[], []]), tooNew("expires")),
+  ]);
+  const inTransaction = () => client.transaction((tx) => task.using({ tx, attempts: 2 }).enqueue());
+  await assert.rejects(inTransaction(), tooNew("attempts"));
+  await assert.rejects(
+    queue.workflow("w").using({ id: "w", attempts: 2 }).signalOrStart("s", 1, []),
+    tooNew("attempts"),
+  );
+  await assert.rejects(queue.task("cron", { cron: "@daily", expires: "1h" }).queue.sync(), tooNew("expires"));
+  await assert.rejects(queue.stats(), tooNew("queue.stats"));
+  assert.equal((await collect(client.listEvents(queue.name, { state: "all" }))).length, 1);
+  cluster.level = 10;
+  await inTransaction();
+});

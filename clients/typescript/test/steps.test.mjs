@@ -272,7 +272,7 @@ test("a transaction that signals a missing event fails its job", async () => {
 
 test("the error for a missing outcome names both causes", async () => {
   await start("causes", () => {}, { results: false });
-  await assert.rejects(result("causes"), { message: /no results.*expired/, remedy: /results.*retention/ });
+  await assert.rejects(result("causes"), { message: /no results.*retention/, remedy: /results.*retention/ });
 });
 
 test("a transient error of a transaction's function fails the step", async () => {

@@ -1,5 +1,5 @@
 // This file is only compiled.
-import type { Job, Queue } from "@almanacdb/client";
+import { type Almanac, type Job, type Queue, Retry } from "@almanacdb/client";
 
 export async function checkTypes(queue: Queue, job: Job): Promise<string[]> {
   const task = queue.task("a", async (_job, id: number, options?: { tags: string[] }) => ({
@@ -102,4 +102,21 @@ export async function checkWorkflowTypes(queue: Queue): Promise<string> {
   // @ts-expect-error: a rule passes no arguments
   queue.workflow("d", (_flow, id: number) => id, { cron: "@daily" });
   return (await parent.enqueue([1])).result();
+}
+
+export async function checkControl(almanac: Almanac, events: Queue, reports: Queue, error: unknown): Promise<void> {
+  const handle = await events.task("a").using({ attempts: 3, expires: "5m" }).enqueue();
+  const { attempts, waitsFor } = await handle.state();
+  await events.pause();
+  const { ready, running, dead, oldestReady } = await events.stats();
+  console.log(attempts[0]?.started?.getTime(), waitsFor === "key", ready + running + dead + oldestReady);
+  almanac.serve([
+    [events, 4],
+    [reports, 1],
+  ]);
+  // @ts-expect-error: only one queue has a weight
+  almanac.serve([[events, 4], reports]);
+  // @ts-expect-error: a time is no duration
+  events.task("b", { expires: new Date() });
+  throw new Retry("5m", { cause: error });
 }

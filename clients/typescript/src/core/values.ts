@@ -60,6 +60,12 @@ export function millis(duration: Duration): number {
   return checkMillis(duration, signedMillis(duration));
 }
 
+/** Reports whether a value is a duration that is not negative. */
+export function isDuration(value: Duration): boolean {
+  const ms = signedMillis(value);
+  return ms >= 0 && ms <= Number.MAX_SAFE_INTEGER;
+}
+
 /** A delay is often computed from a time that has just passed, so a negative one means now. */
 export function delayMillis(delay: Duration): number {
   const ms = signedMillis(delay);

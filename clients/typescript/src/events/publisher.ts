@@ -11,6 +11,7 @@ import type { Connection } from "../transport/connection.js";
 import { afterUnknownOutcome, Failure, mayRetry } from "../transport/retry.js";
 import type { Place } from "../transport/window.js";
 import { formatHandle, type Published } from "./events.js";
+import { requirementOf } from "./instructions.js";
 
 /** A caller waits this much longer than its batch, whose error would be more precise. */
 const timeoutMargin = 100;
@@ -138,10 +139,24 @@ export class Publisher {
     this.#topics.delete(topic);
   }
 
+  /** Fails only the events whose headers the cluster would ignore, and not the rest of their batch. */
+  async #checkLevel(waiters: Waiter[]): Promise<void> {
+    const checks = new Map<string, Promise<void>>(); // by feature
+    const refusals = waiters.map(({ event, timeout, finish }) => {
+      const requirement = requirementOf(event.headers);
+      if (!requirement) return undefined;
+      const check = (): Promise<void> =>
+        this.#connection.requireLevel(requirement, { kind: "read", timeout, urgent: true });
+      return checks.getOrInsertComputed(requirement.feature, check).catch(finish);
+    });
+    await Promise.all(refusals);
+  }
+
   /**
    * A retry must repeat all events of the request, but only the undecided ones take its results.
    */
   async #send(topic: string, waiters: Waiter[]): Promise<void> {
+    if (waiters.some(({ event }) => requirementOf(event.headers))) await this.#checkLevel(waiters);
     const batch = waiters.filter(({ state }) => state === "queued"); // the others have given up
     if (batch.length === 0) return;
     const abandoned = new Abort();

@@ -9,7 +9,7 @@ import { type EventRef, encodeRef } from "./events.js";
 
 /**
  * The ends of a job that have no result. A "finished" job has no stored outcome, and an "unknown"
- * one has not been published or has expired.
+ * one has not been published, or its retention has ended.
  */
 export type FailedStatus = "dead" | "cancelled" | "finished" | "unknown";
 
@@ -18,6 +18,40 @@ export type JobStatus = "pending" | "ready" | "running" | "backoff" | "snoozed" 
 
 /** Only a job that is not a workflow can have a "duplicate", whose name keeps its first value. */
 export type SignalOutcome = "sent" | "duplicate";
+
+/**
+ * After a crash, an attempt is "missed_deadline", or "lost" if its worker had a stream. A workflow's
+ * attempt is "snoozed" when it begins to wait.
+ */
+export type AttemptOutcome = "running" | "succeeded" | "failed" | "missed_deadline" | "lost" | "snoozed" | "cancelled";
+
+/** One delivery of a job to a worker. */
+export interface Attempt {
+  /** Undefined if the cluster does not know it. */
+  readonly started: Date | undefined;
+  /** Undefined while the attempt runs. */
+  readonly ended: Date | undefined;
+  /** The worker's name; empty if the cluster does not know it. */
+  readonly worker: string;
+  readonly outcome: AttemptOutcome;
+  /** Why the attempt has failed; may be empty. */
+  readonly error: string;
+}
+
+/** Why an unfinished job is not running. The manual's page "Rules of tasks and workflows" explains each reason. */
+export type WaitReason =
+  | "due_time"
+  | "backoff"
+  | "snooze"
+  | "pause"
+  | "dead_key"
+  | "no_worker"
+  | "key"
+  | "same_id"
+  | "rate_limit"
+  | "concurrency_limit"
+  | "capacity"
+  | "busy_workers";
 
 export interface JobState<Result = unknown> {
   readonly status: JobStatus;
@@ -32,31 +66,46 @@ export interface JobState<Result = unknown> {
   readonly failures: number;
   /** When a job that is pending, in backoff or snoozed becomes ready. */
   readonly next: Date | undefined;
+  /** The latest ten failed attempts and the last attempt, the oldest first. */
+  readonly attempts: readonly Attempt[];
+  /** Undefined if the job is running or has ended. */
+  readonly waitsFor: WaitReason | undefined;
+  /** Whether the job is "cancelled" because it could not start within its `expires`. */
+  readonly expired: boolean;
 }
 
 const failures: Record<FailedStatus, [message: string, remedy: string]> = {
   dead: ["the job is dead", 'fix the cause, and run "almanac event retry"'],
   cancelled: ["the job was cancelled", ""],
   finished: [
-    "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired",
+    "the job has no stored outcome: its worker stores no results, it was skipped or purged, or its retention has ended",
     "start its worker with { results: true }, or raise the topic's retention",
   ],
-  unknown: ["the job does not exist, or has expired", "check its ID and its ordering key"],
+  unknown: ["the job does not exist, or its retention has ended", "check its ID and its ordering key"],
 };
+
+const expiry = ["the job has expired before it could start", 'raise its "expires", or add workers'] as const;
 
 /** A job has ended without a result. The reason is "job_failed". */
 export class JobError extends AlmanacError {
   override name = "JobError";
   /** The string of the task handle whose `result` has thrown this error. */
   declare job?: string;
+  /**
+   * True if the job is "cancelled" because it has expired. It is otherwise absent, because a replay
+   * must produce the JSON that older releases have stored for this error.
+   */
+  declare readonly expired?: true;
 
   constructor(
     readonly status: FailedStatus,
     /** The last error of a dead job; otherwise empty. */
     readonly error: string,
+    expired = false,
   ) {
-    const [message, remedy] = failures[status] ?? ["the job has ended", ""];
+    const [message, remedy] = expired ? expiry : (failures[status] ?? ["the job has ended", ""]);
     super("job_failed", error ? `${message}: ${error}` : message, { remedy });
+    if (expired) this.expired = true;
   }
 }
 shareAcrossCopies(JobError, "JobError");
@@ -70,8 +119,31 @@ export function decodeState<Result>(record: api.JobRecord | undefined): JobState
     result: decodeStored(record.result),
     error: record.error,
     failures: record.failures,
-    next: record.nextMs === 0n ? undefined : toDate(record.nextMs),
+    next: optionalDate(record.nextMs),
+    attempts: record.attempts.map(decodeAttempt),
+    waitsFor: decodeWaitReason(record.waitsFor),
+    expired: record.expired,
   };
+}
+
+function decodeAttempt({ startedMs, endedMs, worker, outcome, error }: api.JobAttempt): Attempt {
+  return {
+    started: optionalDate(startedMs),
+    ended: optionalDate(endedMs),
+    worker,
+    outcome: enumName(api.AttemptOutcome, outcome),
+    error,
+  };
+}
+
+/** A newer node may report a reason that this client does not know. */
+function decodeWaitReason(reason: api.WaitReason): WaitReason | undefined {
+  const name = enumName<WaitReason | "unspecified">(api.WaitReason, reason);
+  return name === "unspecified" ? undefined : name;
+}
+
+function optionalDate(ms: bigint): Date | undefined {
+  return ms === 0n ? undefined : toDate(ms);
 }
 
 /** Tells how a job has ended. A result is empty if undefined, and absent if its worker stores none. */
@@ -83,7 +155,7 @@ export function endStatus({ status, result }: api.JobRecord): "succeeded" | Fail
 export function decodeResult<Result>(record: api.JobRecord): Result {
   const status = endStatus(record);
   if (status === "succeeded") return decodeStored(record.result);
-  throw new JobError(status, record.error);
+  throw new JobError(status, record.error, record.expired);
 }
 
 /** Throws if a workflow's function is sending a signal outside a step. */

@@ -51,6 +51,8 @@ export type GroupOptions = Optional<{
   start: "earliest" | "latest" | Time;
 }>;
 
+export type Limits = Pick<GroupOptions, "maxInFlight" | "rateEvents" | "keyInFlight">;
+
 type Backoff = Record<"backoff" | "maxBackoff", Duration>;
 
 const defaultBackoff: Backoff = { backoff: "1s", maxBackoff: "5m" };
@@ -126,7 +128,8 @@ export async function updateGroup(
   const current = { backoff: Number(existing.backoffMs), maxBackoff: Number(existing.backoffMaxMs) };
   const policy: MessageInitShape<typeof GroupPolicySchema> = groupSettings(options, current);
   if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
-  if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
+  const contradictsOrder = options.ordered && (existing.keyInFlight ?? 0) > 1;
+  if (contradictsOrder) policy.keyInFlight ??= 0;
   if (!differs(policy, existing)) return;
   await connection.call(Groups.method.alter, { topic, group, policy }, policyOf("idempotent", options));
 }
@@ -146,10 +149,16 @@ function groupSettings(options: GroupOptions, fallback: Backoff) {
     maxDeliveries: options.maxDeliveries,
     backoffMs: durationField(backoff),
     backoffMaxMs: durationField(maxBackoff),
-    maxInFlight: countField("maxInFlight", options.maxInFlight),
-    rateEvents: options.rateEvents,
-    keyInFlight: countField("keyInFlight", options.keyInFlight),
+    ...encodeLimits(options),
     deadRetentionMs: retentionField(options.deadRetention),
+  };
+}
+
+export function encodeLimits({ maxInFlight, rateEvents, keyInFlight }: Limits): Limits {
+  return {
+    maxInFlight: countField("maxInFlight", maxInFlight),
+    rateEvents: rateField(rateEvents),
+    keyInFlight: countField("keyInFlight", keyInFlight),
   };
 }
 
@@ -165,6 +174,11 @@ function differs(stated: Record<string, unknown>, existing: Record<string, unkno
   return Object.entries(stated).some(
     ([field, wanted]) => wanted !== undefined && Number(wanted) !== Number(existing[field] ?? 0),
   );
+}
+
+function rateField(rate: number | undefined): number | undefined {
+  if (rate === undefined || (Number.isFinite(rate) && rate >= 0)) return rate;
+  throw invalid(`rateEvents is ${rate}`, "use a number of jobs per second, or 0 for no limit");
 }
 
 function countField(name: string, count: number | undefined): number | undefined {

@@ -29,7 +29,9 @@ export interface Batch extends Pick<Children, "topic" | "group"> {
 }
 
 export type ChildOutcome =
-  { status: "succeeded"; result: unknown } | { status: "too_large" } | { status: FailedStatus; error: string };
+  | { status: "succeeded"; result: unknown }
+  | { status: "too_large" }
+  | { status: FailedStatus; error: string; expired: boolean };
 
 const maxChildren = 1000;
 const minCheckDelay = 100;
@@ -91,7 +93,8 @@ export async function readBatch(
 
 export function childOutcome(record: JobRecord): ChildOutcome {
   const status = endStatus(record);
-  return status === "succeeded" ? { status, result: decodeStored(record.result) } : { status, error: record.error };
+  if (status === "succeeded") return { status, result: decodeStored(record.result) };
+  return { status, error: record.error, expired: record.expired };
 }
 
 export function settle<T>(outcome: ChildOutcome): PromiseSettledResult<T> {
@@ -99,6 +102,6 @@ export function settle<T>(outcome: ChildOutcome): PromiseSettledResult<T> {
   const reason =
     outcome.status === "too_large"
       ? new AlmanacError("too_large", "the child has succeeded, but its result is too large for its parent to store")
-      : new JobError(outcome.status, outcome.error);
+      : new JobError(outcome.status, outcome.error, outcome.expired);
   return { status: "rejected", reason };
 }

@@ -1,5 +1,13 @@
 import type { Value } from "../core/values.js";
-import type { CancelOptions, CancelOutcome, EventOptions, EventRef, NewEvent, Published } from "../events/events.js";
+import type {
+  CancelOptions,
+  CancelOutcome,
+  EventFilter,
+  EventOptions,
+  EventRef,
+  NewEvent,
+  Published,
+} from "../events/events.js";
 import type { JobState, SignalOutcome } from "../events/records.js";
 import type { Schedule, ScheduleDefinition } from "../events/schedules.js";
 import type { CallOptions } from "../transport/call.js";
@@ -12,6 +20,7 @@ export interface Backend {
   publish(topic: string, payload: Value, options: EventOptions & CallOptions): Promise<Published>;
   publishMany(topic: string, events: NewEvent[]): Promise<Published[]>;
   cancel(topic: string, event: EventRef, options: CancelOptions & CallOptions): Promise<CancelOutcome>;
+  listEvents(topic: string, options: EventFilter & CallOptions): AsyncIterable<unknown>;
 
   getJob<T>(topic: string, group: string, event: EventRef, options?: CallOptions): Promise<JobState<T>>;
   result<T>(topic: string, group: string, event: EventRef, options: CallOptions): Promise<T>;

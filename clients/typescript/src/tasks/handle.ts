@@ -53,7 +53,7 @@ export class TaskHandle<Result = unknown> {
     return true;
   }
 
-  /** The status is "unknown" while the job is in the outbox, after a rollback, and once it has expired. */
+  /** The status is "unknown" while the job is in the outbox, after a rollback, and after its retention. */
   async state(options?: CallOptions): Promise<JobState<Result>> {
     try {
       return await this.#client.getJob(this.queue, group, this, options);
@@ -67,6 +67,9 @@ export class TaskHandle<Result = unknown> {
         error: "",
         failures: 0,
         next: undefined,
+        attempts: [],
+        waitsFor: undefined,
+        expired: false,
       };
     }
   }
@@ -94,7 +97,7 @@ export class TaskHandle<Result = unknown> {
         if (!missing) throw cause;
         await sleep(Math.min(backoff(retries), deadline - now()), signal, this.#client.connection.closed);
         if (now() < deadline) continue;
-        const remedy = "it may be in the outbox, rolled back or expired";
+        const remedy = "it may be in the outbox, rolled back, or past its retention";
         throw new AlmanacError("deadline_exceeded", `the job ${this} is still unknown`, { remedy, cause });
       }
     }

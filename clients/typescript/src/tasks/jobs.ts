@@ -1,36 +1,53 @@
 import { inspect } from "node:util";
-import { create } from "@bufbuild/protobuf";
+import {
+  create,
+  type DescMessage,
+  type DescMethodUnary,
+  type MessageInitShape,
+  type MessageShape,
+} from "@bufbuild/protobuf";
 import { decodeArgs } from "../core/arguments.js";
 import { shareAcrossCopies } from "../core/copies.js";
-import { AlmanacError, invalid } from "../core/errors.js";
+import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
-import { checkText, enumName, type Optional } from "../core/values.js";
-import { EventData, encodeHeaders, formatHandle, type Handle, taskHeader, workflowPrefix } from "../events/events.js";
-import { StoredEventSchema } from "../gen/almanac/v1/events_pb.js";
+import { checkText, encodeKey, enumName, type Optional } from "../core/values.js";
+import {
+  type CancelOptions,
+  EventData,
+  formatHandle,
+  type Handle,
+  taskHeader,
+  workflowPrefix,
+} from "../events/events.js";
+import { HeaderSchema, StoredEventSchema } from "../gen/almanac/v1/events_pb.js";
 import * as api from "../gen/almanac/v1/jobs_pb.js";
-import { type CallOptions, type Policy, policyOf } from "../transport/call.js";
+import type { CallOptions, Policy } from "../transport/call.js";
 import type { Backend } from "./backend.js";
 import { group } from "./format.js";
 import { TaskHandle } from "./handle.js";
 
 const retriableStates = ["dead", "backoff", "snoozed"] as const;
 const countableStates = ["pending", "ready", "running", ...retriableStates] as const;
-const listableStates = [...countableStates, "succeeded"] as const;
+const listableStates = [...countableStates, "succeeded", "expired"] as const;
 
 type ListableState = (typeof listableStates)[number];
 
 /** Selects jobs of a queue. The state is required, so that a mistake never selects all jobs. */
 export type JobSelector<State extends ListableState = (typeof countableStates)[number]> = {
-  /** One or more states. Only `list` takes "succeeded", and only alone. */
+  /** One or more states. Only `list` takes "succeeded" or "expired", and only alone. */
   readonly state: State | readonly State[];
 } & Optional<{
   /** The name of a task or a workflow. The default is all of them. */
   task: string;
+  /** An ordering key. The default is all jobs, with or without one. */
+  key: string;
 }>;
 
 /** The result of a bulk change. It omits a batch whose response was lost. */
 export interface JobsChanged {
   readonly changed: number;
+  /** The started workflows that were asked to cancel, and may still clean up. `changed` omits them. */
+  readonly cancelling: number;
   /** The jobs that matched but were left alone, by a reason such as "gone" or "retry_list_full". */
   readonly left: Readonly<Record<string, number>>;
 }
@@ -94,7 +111,7 @@ export class ListedJob extends EventData implements Handle {
 
 /**
  * Counts, lists and changes the jobs of a queue. A call makes as many requests as it needs, and its
- * `timeout` limits each of them. It needs the permission to subscribe, and does not create the queue.
+ * `timeout` limits each of them. It does not create the queue, and finds no jobs in one that is missing.
  */
 export class Jobs {
   readonly #client: Backend;
@@ -110,7 +127,7 @@ export class Jobs {
     const request = this.#request("count", countableStates, options);
     let count = 0;
     do {
-      const page = await this.#client.connection.call(api.Jobs.method.count, request, policy("read", request, options));
+      const page = await this.#call(api.Jobs.method.count, request, policy("read", request, options));
       count += Number(page.count);
       request.token = page.token;
     } while (request.token.length > 0);
@@ -121,7 +138,7 @@ export class Jobs {
   async *list(options: JobSelector<ListableState> & CallOptions): AsyncGenerator<ListedJob, void> {
     const request = this.#request("list", listableStates, options);
     do {
-      const page = await this.#client.connection.call(api.Jobs.method.list, request, policy("read", request, options));
+      const page = await this.#call(api.Jobs.method.list, request, policy("read", request, options));
       for (const job of page.jobs) yield new ListedJob(this.#client, this.#topic, job);
       request.token = page.token;
     } while (request.token.length > 0);
@@ -137,14 +154,19 @@ export class Jobs {
     return this.#change(api.JobAction.PURGE, this.#request("delete", ["dead"], options), options);
   }
 
-  async #change(action: api.JobAction, first: Request, options: CallOptions): Promise<JobsChanged> {
-    const { connection } = this.#client;
-    const request = { ...first, action };
-    const total = { changed: 0, left: {} as Record<string, number> };
+  /** Cancels the jobs, as their handles would. It can throw a JobsChangeError. */
+  async cancel(options: JobSelector & CancelOptions & CallOptions): Promise<JobsChanged> {
+    return this.#change(api.JobAction.CANCEL, this.#request("cancel", countableStates, options), options);
+  }
+
+  async #change(action: api.JobAction, first: Request, options: CancelOptions & CallOptions): Promise<JobsChanged> {
+    const request = { ...first, action, force: options.force ?? false };
+    const total = { changed: 0, cancelling: 0, left: {} as Record<string, number> };
     try {
       do {
-        const batch = await connection.call(api.Jobs.method.change, request, policy("idempotent", request, options));
+        const batch = await this.#call(api.Jobs.method.change, request, policy("idempotent", request, options));
         total.changed += Number(batch.changed);
+        total.cancelling += Number(batch.cancelling);
         for (const { reason, count } of batch.left) total.left[reason] = (total.left[reason] ?? 0) + Number(count);
         request.token = batch.token;
       } while (request.token.length > 0);
@@ -154,20 +176,50 @@ export class Jobs {
     return total;
   }
 
+  /** Returns an empty response for a queue that does not exist yet. */
+  async #call<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    call: Policy & CallOptions,
+  ): Promise<MessageShape<O>> {
+    const { connection } = this.#client;
+    try {
+      return await connection.call(method, request, call);
+    } catch (error) {
+      if (!hasReason(error, "not_found")) throw error;
+    }
+    // If there are jobs, either the queue has just been created, or its producer may not create the group.
+    return (await this.#hasEvents(call)) ? connection.call(method, request, call) : create(method.output);
+  }
+
+  async #hasEvents({ signal, timeout }: CallOptions): Promise<boolean> {
+    try {
+      for await (const _ of this.#client.listEvents(this.#topic, { state: "all", signal, timeout })) return true;
+    } catch (error) {
+      if (!hasReason(error, "not_found")) throw error;
+    }
+    return false;
+  }
+
   /** Checks a call, and returns its first request. */
   #request(
     method: Method,
     allowed: readonly ListableState[],
     options: JobSelector<ListableState> & CallOptions,
   ): Request {
-    checkOptions("a call on jobs", options);
+    checkOptions(method === "cancel" ? "jobs.cancel" : "a call on jobs", options);
     const states = encodeStates(method, allowed, options?.state);
-    const selector = create(api.JobSelectorSchema, { states, headers: encodeTask(method, options) });
+    const task = checkFilter(method, "task", options);
+    const key = checkFilter(method, "key", options);
+    const selector = create(api.JobSelectorSchema, { states });
+    // The cluster matches the header with a workflow of that name too.
+    if (task !== undefined) selector.headers = [create(HeaderSchema, { name: taskHeader, value: encodeKey(task) })];
+    if (key !== undefined) selector.orderingKey = encodeKey(key);
     return { topic: this.#topic, group, selector, token: new Uint8Array() };
   }
 }
 
-type Method = "count" | "list" | "retry" | "delete";
+type Method = "count" | "list" | "retry" | "cancel" | "delete";
 
 /** The fields that all requests of the service Jobs share. */
 interface Request {
@@ -178,8 +230,8 @@ interface Request {
 }
 
 /** A later request waits for a rate limit, because giving up would lose the earlier ones. */
-function policy(kind: Policy["kind"], { token }: Request, options: CallOptions): Policy {
-  return { ...policyOf(kind, options), patient: token.length > 0 };
+function policy(kind: Policy["kind"], { token }: Request, options: CallOptions): Policy & CallOptions {
+  return { kind, signal: options.signal, timeout: options.timeout, patient: token.length > 0 };
 }
 
 function encodeStates(
@@ -189,21 +241,24 @@ function encodeStates(
 ): api.JobState[] {
   const states = [stated].flat();
   if (states.length === 0 || states.some((state) => !allowed.includes(state))) {
-    const alternative = method === "delete" ? ', or cancel unfinished jobs, as "almanac event cancel" does' : "";
+    const alternative = method === "delete" ? ", or use jobs.cancel for unfinished jobs" : "";
     const remedy = `set state to one or more of: ${allowed.join(", ")}${alternative}`;
     throw invalid(`jobs.${method} cannot select the state ${inspect(stated)}`, remedy);
   }
   return states.map((state) => api.JobState[state.toUpperCase() as Uppercase<ListableState>]);
 }
 
-/** The cluster matches the header with a workflow of that name too. */
-function encodeTask(method: Method, selector: JobSelector<ListableState>): ReturnType<typeof encodeHeaders> {
-  const { task } = selector;
-  // A name that the caller has lost must not extend a change to all tasks.
-  const changesJobs = method === "retry" || method === "delete";
-  const lostName = changesJobs && "task" in selector && task === undefined;
-  if (task === "" || lostName) {
-    throw invalid(`jobs.${method} cannot select the task ${inspect(task)}`, "name a task, or omit it to select all");
+/** Returns undefined if the selector does not filter by that field. */
+function checkFilter(method: Method, name: "task" | "key", selector: JobSelector<ListableState>): string | undefined {
+  const value = selector[name];
+  // A value that the caller has lost must not extend a change to all jobs.
+  const changesJobs = method !== "count" && method !== "list";
+  const lost = changesJobs && name in selector && value === undefined;
+  if (value === "" || lost) {
+    throw invalid(
+      `jobs.${method} cannot select the ${name} ${inspect(value)}`,
+      `name a ${name}, or omit it to select all`,
+    );
   }
-  return task === undefined ? [] : encodeHeaders({ [taskHeader]: checkText("task", task) });
+  return value === undefined ? undefined : checkText(name, value);
 }

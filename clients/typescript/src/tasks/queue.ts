@@ -1,11 +1,14 @@
 import { hasReason, invalid } from "../core/errors.js";
-import { checkOptions } from "../core/options.js";
+import { checkNoOptions, checkOptions } from "../core/options.js";
 import { checkName } from "../core/stored.js";
 import type { Optional } from "../core/values.js";
 import { workflowPrefix } from "../events/events.js";
+import { encodeLimits } from "../events/topics.js";
+import type { CallOptions } from "../transport/call.js";
 import type { Job } from "../worker/job.js";
 import type { Flow } from "../workflows/flow.js";
 import type { Backend } from "./backend.js";
+import { alterPolicy, type QueueLimits, type QueueStats, readStats } from "./control.js";
 import { Jobs } from "./jobs.js";
 import {
   checkQueueOptions,
@@ -24,7 +27,7 @@ import { type Parsable, Task, type Workflow } from "./task.js";
 /** A topic with the group "workers", and the tasks and workflows that this program has declared for it. */
 export class Queue {
   readonly name: string;
-  /** Counts, lists, retries and deletes the queue's jobs. */
+  /** Counts, lists, retries, cancels and deletes the queue's jobs. */
   readonly jobs: Jobs;
   /** @internal */
   readonly client: Backend;
@@ -136,6 +139,34 @@ export class Queue {
     checkOptions("sync", options);
     await syncSettings(this);
     await syncRules(this, options.prune === true);
+  }
+
+  /** Counts the queue's jobs with one cheap request. A queue that does not exist yet has none. */
+  async stats(options: CallOptions = {}): Promise<QueueStats> {
+    checkOptions("stats", options);
+    return readStats(this.client.connection, this.name, options);
+  }
+
+  /** Lets no worker take a job until `resume`. Running jobs finish, and enqueues still succeed. */
+  async pause(...none: never[]): Promise<void> {
+    checkNoOptions("pause", none[0]);
+    await this.use(() => alterPolicy(this.client.connection, this.name, { paused: true }));
+  }
+
+  async resume(...none: never[]): Promise<void> {
+    checkNoOptions("resume", none[0]);
+    await this.use(() => alterPolicy(this.client.connection, this.name, { paused: false }));
+  }
+
+  /**
+   * Changes the stated limits for all workers, and removes those that are 0. A worker whose code states
+   * a limit applies that again at its next start.
+   */
+  async setLimits(limits: QueueLimits): Promise<void> {
+    checkOptions("setLimits", limits);
+    if (!limits) throw invalid("setLimits needs the limits to change", "write setLimits({ maxInFlight: 20 })");
+    const policy = encodeLimits(limits);
+    await this.use(() => alterPolicy(this.client.connection, this.name, policy));
   }
 
   /** @internal Creates the queue at its first use. */

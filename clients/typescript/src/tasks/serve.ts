@@ -1,10 +1,12 @@
+import { inspect } from "node:util";
 import { decodeArgs } from "../core/arguments.js";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
 import type { Optional } from "../core/values.js";
-import { GiveUp } from "../core/verdicts.js";
+import { GiveUp, maxRetryDelay } from "../core/verdicts.js";
 import { taskHeader, workflowPrefix } from "../events/events.js";
+import { statedAttempts } from "../events/instructions.js";
 import { backoffRange } from "../events/topics.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { jobTimeout } from "../worker/attempt.js";
@@ -18,7 +20,7 @@ import { runWorkflow } from "../workflows/runner.js";
 import type { Backend } from "./backend.js";
 import { cronHeader, group, schedulePrefix } from "./format.js";
 import type { Queue } from "./queue.js";
-import { defaults, isScheduled, maxRetryDelay, type TaskOptions } from "./settings.js";
+import { defaults, isScheduled, type TaskOptions } from "./settings.js";
 import { syncRules, syncSettings } from "./sync.js";
 
 /** The share by which a backoff varies in either direction, as a group's own does. */
@@ -34,7 +36,8 @@ export interface TaskCall {
 
 /**
  * Wraps each attempt of a job. `next` also throws Snooze, Suspension and Cancelled, which are no
- * failures. A middleware cannot suppress the error of a workflow, but may throw Snooze or GiveUp instead.
+ * failures. A middleware cannot suppress the error of a workflow, but may throw Snooze or GiveUp instead,
+ * or Retry instead of a failure that would be retried.
  */
 export type Middleware = <Result>(call: TaskCall, next: () => Promise<Result>) => Promise<Result>;
 
@@ -44,6 +47,9 @@ export type ServeOptions = Omit<WorkerOptions, "results"> &
     middleware: readonly Middleware[];
   }>;
 
+/** A queue with its share of a worker's jobs, which is a positive number. */
+export type WeightedQueue = readonly [queue: Queue, weight: number];
+
 /** Runs a handler, which `bind` gives the arguments in a payload. It then needs only its Job or Flow. */
 type Attempt = (bind: (payload: Uint8Array) => Promise<(context: unknown) => unknown>) => unknown;
 
@@ -51,7 +57,7 @@ type Attempt = (bind: (payload: Uint8Array) => Promise<(context: unknown) => unk
 export function taskSources(
   client: Backend,
   keyspace: string,
-  queues: readonly Queue[],
+  entries: readonly (Queue | WeightedQueue)[],
   options: ServeOptions,
 ): Source<unknown>[] {
   checkOptions("serve", options);
@@ -59,13 +65,27 @@ export function taskSources(
   if (!Array.isArray(middleware) || middleware.some((wrap) => typeof wrap !== "function")) {
     throw invalid("middleware must be an array of functions");
   }
-  if (!Array.isArray(queues) || queues.length === 0 || queues.some((queue) => queue?.client !== client)) {
+  const queues: Queue[] = Array.isArray(entries) ? entries.map((entry) => (isWeighted(entry) ? entry[0] : entry)) : [];
+  if (queues.length === 0 || queues.some((queue) => queue?.client !== client)) {
     throw invalid("serve needs an array of this client's queues");
   }
   if (new Set(queues.map(({ name }) => name)).size < queues.length) {
     throw invalid("serve has received a queue twice", "declare each queue once, and share that object");
   }
-  return queues.map((queue) => taskSource(queue, keyspace, middleware));
+  const weights = entries.some(isWeighted) ? entries.map(weightOf) : [];
+  return queues.map((queue, i) => ({ ...taskSource(queue, keyspace, middleware), weight: weights[i] }));
+}
+
+function isWeighted(entry: Queue | WeightedQueue): entry is WeightedQueue {
+  return Array.isArray(entry);
+}
+
+function weightOf(entry: Queue | WeightedQueue): number {
+  const remedy = "give each queue a positive number, as in [[events, 4], [reports, 1]], or list them without weights";
+  if (!isWeighted(entry)) throw invalid(`the queue "${entry.name}" has no weight, but others have one`, remedy);
+  const [queue, weight] = entry;
+  if (Number.isFinite(weight) && weight > 0) return weight;
+  throw invalid(`the queue "${queue.name}" cannot have the weight ${inspect(weight, { depth: -1 })}`, remedy);
 }
 
 function taskSource(queue: Queue, keyspace: string, middleware: readonly Middleware[]): Source<unknown> {
@@ -79,6 +99,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     return result;
   };
   const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
+  const jobAttempts = (job: Job): number => statedAttempts(job) ?? attemptsOf(queue, optionsOf(job));
   // Only the group limits the retries of these runs, so that a newer worker that has added their rule gets them.
   const refusedRuns = new WeakSet<Job>();
   return {
@@ -100,7 +121,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       if (workflow) {
         const options = optionsOf(job);
         const shortestBackoff = (failures: number): number => (1 - maxJitter) * meanBackoff(queue, options, failures);
-        const attempts = attemptsOf(queue, options);
+        const attempts = { ofJob: jobAttempts(job), ofWorkflow: attemptsOf(queue, options) };
         const hasParse = options.parse !== undefined;
         return runWorkflow({ job, keyspace, around, attempts, hasParse, shortestBackoff }, run);
       }
@@ -114,7 +135,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     },
     applyRules: (stopping) => syncRules(queue, false, stopping),
     timeout: (job) => jobTimeout(optionsOf(job).timeout),
-    attempts: (job) => (refusedRuns.has(job) ? Infinity : attemptsOf(queue, optionsOf(job))),
+    attempts: (job) => (refusedRuns.has(job) ? Infinity : jobAttempts(job)),
     retry: (job, failures) => retry(queue, refusedRuns.has(job) ? {} : optionsOf(job), failures),
   };
 }

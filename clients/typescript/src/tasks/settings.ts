@@ -1,6 +1,8 @@
 import { invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
 import { type Duration, millis, type Optional, retentionField } from "../core/values.js";
+import { maxRetryDelay } from "../core/verdicts.js";
+import { encodeInstructions, type Instructions } from "../events/instructions.js";
 import type { ScheduleDefinition } from "../events/schedules.js";
 import type { GroupOptions, TopicOptions } from "../events/topics.js";
 import { jobTimeout } from "../worker/attempt.js";
@@ -28,6 +30,7 @@ export type QueueOptions = Retries &
 /** The retries default to those of the queue. With `cron` or `every`, the task runs without arguments. */
 export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
   Pick<ScheduleDefinition, "cron" | "timeZone" | "every" | "catchUp" | "overlap"> &
+  Pick<Instructions, "expires"> &
   Optional<{
     /** The time limit of each attempt. The default is the worker's. */
     timeout: Duration;
@@ -59,8 +62,6 @@ export interface Definition {
 
 export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d" };
 
-export const maxRetryDelay = millis("365d");
-
 export function checkQueueOptions(options: QueueOptions): void {
   checkOptions("queue", options);
   checkRetries(options);
@@ -73,6 +74,7 @@ export function checkTaskOptions(options: TaskOptions): void {
   checkOptions("task", options);
   checkRetries(options);
   jobTimeout(options.timeout);
+  encodeInstructions({ expires: options.expires });
   const { cron, every, timeZone, catchUp, overlap, parse } = options;
   if (cron !== undefined && every !== undefined) throw invalid("cron and every must not both be set");
   if (cron !== undefined) checkWeekdays(cron);

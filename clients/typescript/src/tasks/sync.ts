@@ -2,6 +2,7 @@ import { create, equals } from "@bufbuild/protobuf";
 import { hasReason } from "../core/errors.js";
 import { warnOnce } from "../core/warnings.js";
 import { taskHeader } from "../events/events.js";
+import { encodeInstructions } from "../events/instructions.js";
 import { encodeDefinition, type ScheduleDefinition } from "../events/schedules.js";
 import { backoffRange, groupRequest, topicRequest, updateGroup, updateTopic } from "../events/topics.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
@@ -116,8 +117,9 @@ export async function syncRules(
   for (const { name: task, header, options } of tasks.values()) {
     if (!isScheduled(options)) continue;
     const name = schedulePrefix + task;
-    const { cron, timeZone, every, catchUp, overlap } = options;
-    const rule = { cron, timeZone, every, catchUp, overlap, headers: { [taskHeader]: header, [cronHeader]: "1" } };
+    const { cron, timeZone, every, catchUp, overlap, expires } = options;
+    const headers = { [taskHeader]: header, [cronHeader]: "1", ...encodeInstructions({ expires }) };
+    const rule = { cron, timeZone, every, catchUp, overlap, headers };
     if (!sameRule(rule, existing.get(name) ?? {})) await client.putSchedule(topic, name, { ...rule, signal });
     existing.delete(name);
   }
@@ -139,7 +141,8 @@ function normalize(rule: ScheduleDefinition): ScheduleDefinition {
   const fields = (rule.cron ?? "").trim().split(/\s+/);
   const anyYear = fields.length === 7 && fields[6] === "*";
   if (anyYear) fields.pop();
-  return { ...rule, cron: fields.join(" "), timeZone: (rule.timeZone || "UTC").toLowerCase() };
+  const headers = Object.fromEntries(Object.entries(rule.headers ?? {}).sort(([a], [b]) => (a < b ? -1 : 1)));
+  return { ...rule, headers, cron: fields.join(" "), timeZone: (rule.timeZone || "UTC").toLowerCase() };
 }
 
 /** Another program may prune a rule at the same time. */

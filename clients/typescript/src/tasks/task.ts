@@ -16,6 +16,7 @@ import {
   taskHeader,
   workflowPrefix,
 } from "../events/events.js";
+import { attemptsHeader, encodeInstructions, expiresHeader, type Instructions } from "../events/instructions.js";
 import type { Child } from "../steps/batch.js";
 import { withSeed } from "../steps/lineage.js";
 import { TransactionRun } from "../transactions/transaction.js";
@@ -31,7 +32,10 @@ import type { Queue } from "./queue.js";
 import type { Definition, TaskHandler } from "./settings.js";
 import { SignalDelivery } from "./signal-or-start.js";
 
-export type EnqueueOptions = Omit<EventOptions, "key"> & Optional<{ key: string }> & InTransaction;
+export type EnqueueOptions = EncodedOptions & Instructions;
+
+/** The options of an enqueue whose instructions have become headers. */
+type EncodedOptions = Omit<EventOptions, "key"> & Optional<{ key: string }> & InTransaction;
 
 /** Rejects arguments that would reach the handler with another type, such as a Date. */
 type Sendable<Args extends unknown[]> = { [I in keyof Args]: Args[I] & Stored<Args[I]> };
@@ -58,17 +62,22 @@ export class Task<
   readonly name: string;
   readonly #definition: Definition;
   readonly #transaction: InTransaction;
-  readonly #event: Omit<EnqueueOptions, keyof InTransaction>;
+  readonly #event: Omit<EncodedOptions, keyof InTransaction>;
 
   /** @internal */
-  constructor(queue: Queue, definition: Definition, { tx, database, ...event }: EnqueueOptions = {}) {
+  constructor(queue: Queue, definition: Definition, { tx, database, ...event }: EncodedOptions = {}) {
     this.queue = queue;
     this.name = definition.name;
     this.#definition = definition;
     // `using` rejects a property that is present but undefined.
     this.#transaction = tx || database ? { tx, database } : {};
+    const defaults = encodeInstructions({ expires: definition.options.expires });
     // V8 copies an object much faster if the copy gains no property, so `id` is always present.
-    this.#event = { id: undefined, ...event, headers: { ...event.headers, [taskHeader]: definition.header } };
+    this.#event = {
+      id: undefined,
+      ...event,
+      headers: { ...defaults, ...event.headers, [taskHeader]: definition.header },
+    };
   }
 
   /** Sets the handler of a task that was declared without one. */
@@ -82,15 +91,20 @@ export class Task<
   /** Returns a copy of the task that enqueues with these options. */
   using(options: EnqueueOptions): Task<Args, Result, Context, Input> {
     checkOptions("using", options);
-    const headers: EventHeaders = decodeHeaders(encodeHeaders(options.headers));
+    const { attempts, expires, ...event } = options;
+    // A job that forwards its own headers must not pass on its attempts and its expiry.
+    const stated = encodeHeaders(options.headers).filter(
+      ({ name }) => name !== attemptsHeader && name !== expiresHeader,
+    );
+    const headers: EventHeaders = decodeHeaders(stated);
     if (taskHeader in headers) throw invalid(`the header "${taskHeader}" is reserved for the task's name`);
     if (options.id === "") throw invalid("id must not be empty", "omit it to generate one");
     checkText("key", options.key ?? "");
     const merged = {
       ...this.#transaction,
       ...this.#event,
-      ...options,
-      headers: { ...this.#event.headers, ...headers },
+      ...event,
+      headers: { ...this.#event.headers, ...headers, ...encodeInstructions({ attempts, expires }) },
     };
     checkTransaction(merged);
     return new Task(this.queue, this.#definition, merged);

@@ -6,6 +6,7 @@ import { checkOptions } from "../core/options.js";
 import { encodeKey, encodeValue, enumName, type Key, millis, type Optional, type Value } from "../core/values.js";
 import type { PublishOutcome, RescheduleOptions } from "../events/events.js";
 import { type EventOptions, type EventRef, encodeCancelRef, encodeEvent, encodeReschedule } from "../events/events.js";
+import { requirementOf } from "../events/instructions.js";
 import { encodeSignal } from "../events/records.js";
 import { PublishOutcome as Outcomes } from "../gen/almanac/v1/events_pb.js";
 import { KV, type ScanRequest, ScanRequestSchema, type TxnItemSchema } from "../gen/almanac/v1/kv_pb.js";
@@ -24,6 +25,7 @@ import {
 } from "../keys/keys.js";
 import type { CallOptions, Policy } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
+import type { Requirement } from "../transport/level.js";
 import { backoff } from "../transport/retry.js";
 
 /** A publish in a transaction. */
@@ -112,6 +114,8 @@ export class TransactionRun implements Transaction {
   readonly #publishes: { outcome: PublishOutcome | undefined }[] = [];
   #snapshot: Promise<bigint> | undefined;
   #reservation: { requestId: RequestId; first: RequestId; spans: Read[] } | undefined;
+  /** What the published events need from the cluster. */
+  #requirement: Requirement | undefined;
   #ended = false;
 
   constructor(connection: Connection, keyspace: string, { signal, timeout, urgent = false }: RunOptions) {
@@ -186,7 +190,9 @@ export class TransactionRun implements Transaction {
 
   publish(topic: string, payload: Value, options: EventOptions = {}): PendingPublish {
     checkOptions("tx.publish", options);
-    this.#add({ item: { case: "publish", value: { topic, events: [encodeEvent(payload, options, this.#keyspace)] } } });
+    const event = encodeEvent(payload, options, this.#keyspace);
+    this.#add({ item: { case: "publish", value: { topic, events: [event] } } });
+    this.#requirement ??= requirementOf(event.headers);
     const pending = { outcome: undefined };
     this.#publishes.push(pending);
     return pending;
@@ -245,14 +251,16 @@ export class TransactionRun implements Transaction {
     const snapshot = (this.#reads.size > 0 && (await this.#snapshot)) || 0n;
     const reads = snapshot === 0n ? [] : [...this.#reads.values()];
     const request = { requestId: this.#reservation?.requestId, snapshot, reads, items };
+    const fail = (error: AlmanacError): never => {
+      this.lastError = error;
+      if (isConflict(error)) this.conflict = error;
+      for (const notify of this.onFailedCommit) notify(error);
+      throw error;
+    };
+    if (this.#requirement) await this.#connection.requireLevel(this.#requirement, this.#policy).catch(fail);
     const { publishOutcomes } = await this.#connection
       .call(Transactions.method.commit, request, { ...this.#policy, kind: "write" })
-      .catch((error) => {
-        this.lastError = error;
-        if (isConflict(error)) this.conflict = error;
-        for (const notify of this.onFailedCommit) notify(error);
-        throw error;
-      });
+      .catch(fail);
     for (const [i, pending] of this.#publishes.entries()) {
       const outcome = publishOutcomes[i];
       if (outcome) pending.outcome = enumName<PublishOutcome>(Outcomes, outcome);

@@ -1,5 +1,4 @@
 import type {
-  DescField,
   DescMessage,
   DescMethodServerStreaming,
   DescMethodUnary,
@@ -15,7 +14,7 @@ import type { RequestId } from "../gen/almanac/v1/request_pb.js";
 import { estimateSize, kindOf, Windows } from "./admission.js";
 import { Call, type ConnectionState, type Policy } from "./call.js";
 import { parseEndpoint } from "./http.js";
-import { fieldTooNew, levelOf, newerFields } from "./level.js";
+import { featureTooNew, newerFields, type Requirement } from "./level.js";
 import { Multiplexer } from "./multiplexer.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
 import { Rotation } from "./rotation.js";
@@ -70,7 +69,7 @@ export class Connection implements ConnectionState {
   ): Promise<MessageShape<O>> {
     const message = create(method.input, init) as MessageShape<I> & { requestId?: RequestId | undefined };
     const request = message === init ? { ...message } : message; // The caller's own message must not change.
-    for (const field of newerFields(method.input, request)) await this.#requireLevel(field, policy);
+    for (const field of newerFields(method.input, request)) await this.requireLevel(field, policy);
     const needsId = policy.kind !== "read" && "requestId" in method.input.field;
     const window = policy.urgent ? undefined : this.windows.of(method, policy.kind === "read");
     const call = new Call(this, policy, needsId || policy.kind !== "write", window);
@@ -95,15 +94,15 @@ export class Connection implements ConnectionState {
   }
 
   /**
-   * Throws unless all nodes know a field. It first asks the cluster again, because an upgrade may
+   * Throws unless all nodes know a feature. It first asks the cluster again, because an upgrade may
    * have ended.
    */
-  async #requireLevel(field: DescField, { signal, timeout, urgent = false }: Policy): Promise<void> {
-    const atLeast = levelOf(field);
+  async requireLevel(requirement: Requirement, { signal, timeout, urgent = false }: Policy): Promise<void> {
+    const atLeast = requirement.level;
     if (this.session.level >= atLeast) return;
     const { level } = await this.call(Cluster.method.level, { atLeast }, { kind: "read", signal, timeout, urgent });
     this.session.raiseLevel(level);
-    if (this.session.level < atLeast) throw fieldTooNew(field, this.session.level);
+    if (this.session.level < atLeast) throw featureTooNew(requirement, this.session.level);
   }
 
   /** Makes the attempts of a unary call. */
@@ -150,7 +149,7 @@ export class Connection implements ConnectionState {
     request: MessageShape<I>,
     policy: Policy & { readonly endless?: boolean },
   ): AsyncGenerator<MessageShape<O>, void> {
-    for (const field of newerFields(method.input, request)) await this.#requireLevel(field, policy);
+    for (const field of newerFields(method.input, request)) await this.requireLevel(field, policy);
     const call = new Call(this, policy, policy.kind !== "write");
     let started = false;
     for (;;) {

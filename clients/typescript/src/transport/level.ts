@@ -13,14 +13,20 @@ export function clusterTooOld(level: number): AlmanacError {
   return new AlmanacError("unimplemented", message, { remedy });
 }
 
-export function fieldTooNew(field: DescField, level: number): AlmanacError {
-  const name = `${field.parent.name}.${field.name}`;
-  const message = `the field ${name} needs feature level ${levelOf(field)}, but the cluster has level ${level}`;
+/** Something that needs a higher level than every call does. */
+export interface Requirement {
+  /** Its name in an error. */
+  readonly feature: string;
+  readonly level: number;
+}
+
+export function featureTooNew({ feature, level }: Requirement, clusterLevel: number): AlmanacError {
+  const message = `${feature} needs feature level ${level}, but the cluster has level ${clusterLevel}`;
   const remedy = "upgrade all nodes, and run `almanac cluster finalize`";
   return new AlmanacError("unimplemented", message, { remedy });
 }
 
-export function levelOf(field: DescField): number {
+function levelOf(field: DescField): number {
   return getOption(field, levelOption);
 }
 
@@ -28,9 +34,10 @@ export function levelOf(field: DescField): number {
  * Returns the fields that a request sets, and that a node of the required level would silently
  * ignore.
  */
-export function newerFields(schema: DescMessage, request: Message): DescField[] {
+export function newerFields(schema: DescMessage, request: Message): Requirement[] {
   if (!canHaveNewerFields(schema)) return [];
-  return [...setFields(reflect(schema, request))].filter(isNewer);
+  const fields = [...setFields(reflect(schema, request))].filter(isNewer);
+  return fields.map((field) => ({ feature: `the field ${field.parent.name}.${field.name}`, level: levelOf(field) }));
 }
 
 function isNewer(field: DescField): boolean {

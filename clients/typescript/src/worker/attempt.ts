@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { now, settlesWithin } from "../core/clock.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
+import { GiveUp, Retry, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
 import { describeFailure, endsWorkflow, givesUp } from "./failures.js";
@@ -79,6 +79,7 @@ export class JobAttempt<T> implements Run {
       }
       if (lease.stale && !(await lease.awaitTurn())) return this.#releaseLost();
       if (stopping.aborted) return release;
+      if (lease.tooLateToStart) return this.#answerTo(new Snooze(0)); // The node ends the job as expired.
       const timeout = source.timeout?.(job) ?? workerTimeout;
       this.timeout = timeout;
       const started = now();
@@ -157,7 +158,7 @@ export class JobAttempt<T> implements Run {
     const { job, workflowError } = this;
     if (this.timeoutError) return !this.timeoutExcused && job.outOfAttempts;
     if (workflowError?.excused || this.postponement) return false;
-    // Middleware can replace the error of a workflow only with a Snooze or a GiveUp.
+    // Only a Snooze or a GiveUp from middleware changes whether the error of a workflow is final.
     const deliberate = thrown instanceof Snooze || thrown instanceof GiveUp;
     const error = workflowError && !deliberate ? workflowError.error : thrown;
     if (error instanceof Snooze) return false;
@@ -197,7 +198,7 @@ export class JobAttempt<T> implements Run {
     // A workflow first gives that time to a hung step, and must then store its failure.
     const patience = isWorkflow(this.job) ? 2 * abandonDelay : abandonDelay;
     if (!(await settlesWithin(handler, patience))) this.abandon(handler);
-    const answer = this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text);
+    const answer = this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(error, text);
     if (mayBeFinal) this.#report(error, answer);
     return answer;
   }
@@ -211,13 +212,17 @@ export class JobAttempt<T> implements Run {
     const permanent = givesUp(job, error);
     if (this.#interrupted && !permanent) return release; // The job itself has not failed.
     const text = describeFailure(error, job.steps?.originOf(error));
-    const answer = permanent ? giveUp(text, endsWorkflow(error)) : this.#fail(text);
+    const answer = permanent ? giveUp(text, endsWorkflow(error)) : this.#fail(error, text);
     this.#report(error, answer);
     return answer;
   }
 
-  #fail(error: string): Update {
+  #fail(thrown: unknown, error: string): Update {
     if (this.job.outOfAttempts) return giveUp(error, true);
+    if (thrown instanceof Retry) {
+      // A duration of 0 would select the group's backoff.
+      return { action: DeliveryAction.NACK, durationMs: BigInt(Math.max(thrown.delay, 1)), error };
+    }
     return { action: DeliveryAction.NACK, ...this.source.retry?.(this.job, this.lease.failures + 1), error };
   }
 

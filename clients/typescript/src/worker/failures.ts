@@ -1,7 +1,7 @@
 import { inspect } from "node:util";
 import { withoutClientFrames } from "../core/frames.js";
 import { maxNameBytes } from "../core/stored.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
+import { GiveUp, Snooze, withoutRetry } from "../core/verdicts.js";
 import { workflowPrefix } from "../events/events.js";
 import { causedByMisuse } from "../steps/permanent.js";
 import { isWorkflow, type Job, taskName } from "./job.js";
@@ -35,7 +35,8 @@ export function endsWorkflow(error: unknown): boolean {
 
 /** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */
 export function describeFailure(error: unknown, step: string | undefined): string {
-  const text = withoutClientFrames(print(error)); // They would leave no room for those of the application.
+  // The client's frames would leave no room for those of the application.
+  const text = withoutClientFrames(print(withoutRetry(error)));
   const [firstLine = "", ...rest] = truncate(text, maxErrorBytes).split("\n");
   const suffix = inStep(step);
   const summary = truncate(firstLine, maxErrorBytes - Buffer.byteLength(suffix)) + suffix;

@@ -29,6 +29,7 @@ export class Lease implements HeldJob {
   readonly #delivery: Delivery;
   readonly #duration: number;
   readonly #interval: number;
+  readonly #latestStart: number;
   #extender: NodeJS.Timeout | undefined;
   #extendAt = Infinity;
   /** How late the extensions have been in total, since the last confirmation. */
@@ -47,6 +48,12 @@ export class Lease implements HeldJob {
     this.#duration = Number(delivery.deadlineMs);
     this.#interval = Math.min(this.#duration / 3, maxExtensionInterval);
     this.#confirmedAt = deliveredAt;
+    this.#latestStart = delivery.expiresInMs > 0n ? now() + Number(delivery.expiresInMs) : Infinity;
+  }
+
+  /** Whether the job has expired since its arrival, as it can while other handlers block the event loop. */
+  get tooLateToStart(): boolean {
+    return this.#latestStart !== Infinity && now() > this.#latestStart;
   }
 
   /** The signal of `abort`. It checks the deadline, whose timer cannot fire while handlers block. */

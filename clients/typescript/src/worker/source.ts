@@ -11,6 +11,8 @@ export interface Source<T> {
   readonly topic: string;
   readonly group: string;
   readonly runner: Runner<T>;
+  /** The source's share of a worker's jobs. Either all sources of a worker have one, or none has. */
+  readonly weight?: number | undefined;
   /** Whether the runner's handlers can use steps. */
   readonly allowsSteps: boolean;
   /** Creates the group. Without it, the first poll does so. */

@@ -19,6 +19,7 @@ import { isRefusal, rangePatience, type Source, setUp } from "./source.js";
 import { stagger } from "./stagger.js";
 import { type Arrival, admit, expectsSuspects, pollPause } from "./suspects.js";
 import { type Answer, Updater } from "./updater.js";
+import { FairOrder } from "./weights.js";
 
 export type WorkerOptions<T = unknown> = Optional<{
   /** How many handlers run at once. The default is 1. */
@@ -30,7 +31,7 @@ export type WorkerOptions<T = unknown> = Optional<{
    */
   timeout: Duration;
   /**
-   * The worker's name in lists of running jobs. The default is the host name and the process ID.
+   * The worker's name in a job's attempts. The default is the host name and the process ID.
    */
   name: string;
   /** Stores the value that the handler returns, for `result`. Only `work` supports this. */
@@ -75,6 +76,8 @@ export class PollingWorker<T> implements Worker {
   readonly #feeds: Feed<T>[];
   /** The feeds for whose queues the cluster has no room. */
   readonly #refused = new Set<Feed<T>>();
+  /** Without weights, the polls keep the order of `#feeds`. */
+  readonly #fairOrder: FairOrder<T> | undefined;
   readonly #poller: Poller<T>;
   readonly #slots: Slots;
   readonly #timeout: number | undefined;
@@ -86,7 +89,7 @@ export class PollingWorker<T> implements Worker {
   #held = 0;
   #wake = (): void => {};
 
-  /** An earlier source has priority over the later ones. */
+  /** Unless the sources have weights, an earlier one has priority over the later ones. */
   constructor(connection: Connection, sources: Source<T>[], options: WorkerOptions<T>, onEnd: () => void) {
     const { concurrency = 1, name = `${hostname().slice(0, 100)}:${process.pid}` } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) throw invalid("concurrency must be a positive integer");
@@ -98,6 +101,7 @@ export class PollingWorker<T> implements Worker {
     this.#connection = connection;
     this.#nodes = nodes;
     this.#feeds = sources.map((source) => new Feed(source, new Updater(connection, source.topic, source.group, nodes)));
+    this.#fairOrder = sources[0]?.weight === undefined ? undefined : new FairOrder(this.#feeds);
     this.#poller = new Poller(connection, nodes, name, this.#stopping.signal);
     this.#slots = new Slots(concurrency, () => this.#wake());
     this.#timeout = jobTimeout(options.timeout);
@@ -168,7 +172,8 @@ export class PollingWorker<T> implements Worker {
         throw new AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", { remedy });
       }
       const time = now();
-      const feeds = this.#feeds.filter((feed) => this.#mayPoll(feed, time));
+      const order = this.#fairOrder?.feeds ?? this.#feeds;
+      const feeds = order.filter((feed) => this.#mayPoll(feed, time));
       const max = this.#room();
       if (max > 0 && feeds.length > 0) await this.#fill(feeds, max);
       else await this.#awaitRoom(time);
@@ -208,6 +213,7 @@ export class PollingWorker<T> implements Worker {
     // The deadlines may begin at once, and run while a slow link or a busy event loop delays the response.
     const deliveredAt = now();
     const polled = await this.#poller.poll(feeds, max, expectsSuspects() ? 0 : pollWait);
+    this.#fairOrder?.notePoll(polled);
     // The sources of a failed request share one error, and an outage can give each of thousands its own.
     const errors = new Map<unknown, { feed: Feed<T>; error: unknown }>();
     for (const { feed, error } of polled) {

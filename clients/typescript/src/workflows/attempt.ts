@@ -21,7 +21,7 @@ import {
   stepOvertaken,
 } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
-import { isInterrupted } from "./failures.js";
+import { isInterrupted, type Postponed } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
 import type { StepLimits } from "./limits.js";
 import { StepRunner } from "./steps.js";
@@ -45,7 +45,7 @@ export interface Host {
   excuseTimeout(): void;
   readonly limits: StepLimits;
   /** Estimates the shortest delay after which the job would be retried if it failed now. */
-  shortestBackoff(): number;
+  readonly shortestBackoff: () => number;
   /** The number of earlier deliveries whose worker may have died. */
   readonly unanswered: number;
 }
@@ -83,7 +83,7 @@ export class WorkflowAttempt {
     try {
       if (this.#active && !this.#writer.empty) await this.#resume();
       await this.#advance();
-      if (this.#active && this.#writer.failures.postponed(this.#execution.open).length > 0) {
+      if (this.#active && this.#postponed().length > 0) {
         await this.#writer.view.refresh(); // A cancel must not wait for the backoff.
         if (this.#cancelPending) await this.#advance();
       }
@@ -227,12 +227,12 @@ export class WorkflowAttempt {
    */
   #storeSnoozes(): Promise<void> | undefined {
     const { failures, view } = this.#writer;
-    const postponed = failures.postponed(this.#execution.open);
-    if (postponed.length === 0 || this.#cancelPending) return undefined;
+    const postponed = this.#postponed();
+    const [first] = postponed;
+    if (!first || this.#cancelPending) return undefined;
     const now = view.now();
-    const failed = postponed.some(({ error }) => !(error instanceof Snooze));
     // A timer does not shorten a backoff, because it would use up the attempts of the failed step.
-    const untilWake = failed ? this.#host.shortestBackoff() : this.#firstTimer() - now;
+    const untilWake = first.error instanceof Snooze ? this.#firstTimer() - now : first.delay;
     const notBefore: Record<string, number> = {};
     for (const { call, error } of postponed) {
       if (!(error instanceof Snooze) || error.delay <= Math.max(untilWake, 0)) continue;
@@ -241,6 +241,10 @@ export class WorkflowAttempt {
       this.#started.delete(call);
     }
     return Object.keys(notBefore).length > 0 ? this.#writer.append({ notBefore }) : undefined;
+  }
+
+  #postponed(): Postponed[] {
+    return this.#writer.failures.postponed(this.#execution.open, this.#host.shortestBackoff);
   }
 
   /** Includes the stored snoozes of steps. A pending cancel overrides all timers. */
@@ -273,8 +277,8 @@ export class WorkflowAttempt {
 
   /** Ends the attempt of a function that has not ended. */
   #leave(): Verdict {
-    const { view, failures, steps } = this.#writer;
-    const [first] = failures.postponed(this.#execution.open);
+    const { view, steps } = this.#writer;
+    const [first] = this.#postponed();
     if (first && !this.#cancelPending) {
       this.#host.noteOrigin(first.error, first.call.name);
       return { error: first.error };

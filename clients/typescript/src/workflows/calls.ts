@@ -89,7 +89,9 @@ export function unwrap(call: Call, outcome: Outcome, signals: readonly JobStep[]
   }
   if (signal !== undefined) return { name, value: decodeStored(signals[signal]?.value) };
   if (call.kind !== "children") return value;
-  const results = call.results.map(({ status, value, error = "" }) => settle({ status, result: value, error }));
+  const results = call.results.map(({ status, value, error = "", expired = false }) =>
+    settle({ status, result: value, error, expired }),
+  );
   return call.published?.order.map((index) => results[index]);
 }
 

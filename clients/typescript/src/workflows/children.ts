@@ -155,5 +155,5 @@ function toResult(record: JobRecord, index: number): ChildResult {
   const outcome = childOutcome(record);
   const common = { index: index || undefined, status: outcome.status };
   if (outcome.status === "succeeded") return { ...common, value: outcome.result };
-  return { ...common, error: record.error || undefined };
+  return { ...common, error: record.error || undefined, expired: record.expired || undefined };
 }

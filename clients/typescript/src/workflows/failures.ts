@@ -1,5 +1,5 @@
 import { hasReason } from "../core/errors.js";
-import { Snooze } from "../core/verdicts.js";
+import { Retry, Snooze } from "../core/verdicts.js";
 import type { HeldJob } from "../steps/held-job.js";
 import type { Open } from "./calls.js";
 import type { Entry } from "./history.js";
@@ -7,6 +7,14 @@ import type { Entry } from "./history.js";
 /** Reports whether the job was lost, or its worker must stop. Unlike a time limit, that fails no step. */
 export function isInterrupted({ signal }: HeldJob): boolean {
   return signal.aborted && !hasReason(signal.reason, "job_timeout");
+}
+
+/** A call that must wait for another attempt. */
+export interface Postponed {
+  readonly call: Open;
+  readonly error: unknown;
+  /** The shortest time after which the job is retried if it ends with this error. */
+  readonly delay: number;
 }
 
 /**
@@ -44,12 +52,17 @@ export class FailureCounts {
     this.#errors.delete(call);
   }
 
-  /** Returns the postponed calls that are still open: failures first, and then the longest snooze. */
-  postponed(open: ReadonlyMap<string, Open>): { call: Open; error: unknown }[] {
-    const delay = (error: unknown): number => (error instanceof Snooze ? error.delay : Number.MAX_SAFE_INTEGER);
-    return Array.from(this.#errors, ([call, error]) => ({ call, error }))
+  /**
+   * Returns the postponed calls that are still open: failures before snoozes, and each with the
+   * longest delay first. All failed steps run again together, so none may be retried before its time.
+   */
+  postponed(open: ReadonlyMap<string, Open>, backoff: () => number): Postponed[] {
+    const delayOf = (error: unknown): number =>
+      error instanceof Snooze || error instanceof Retry ? error.delay : backoff();
+    const rank = ({ error }: Postponed): number => (error instanceof Snooze ? 1 : 0);
+    return Array.from(this.#errors, ([call, error]) => ({ call, error, delay: delayOf(error) }))
       .filter(({ call }) => open.has(call.id))
-      .sort((a, b) => delay(b.error) - delay(a.error));
+      .sort((a, b) => rank(a) - rank(b) || b.delay - a.delay);
   }
 
   /** Returns the counts of the steps that stay open after an entry. */

@@ -31,6 +31,13 @@ export type StepOptions = Optional<{
   timeout: Duration;
 }>;
 
+export interface StepAttempts {
+  /** The most that any step of this job gets. */
+  readonly ofJob: number;
+  /** A step may state this many even if its job has fewer, because an enqueue must not turn code into misuse. */
+  readonly ofWorkflow: number;
+}
+
 /** A signal that a workflow has received. The type of its value is not checked. */
 export interface Signal<Value = unknown, Name extends string = string> {
   readonly name: Name;
@@ -56,11 +63,11 @@ export class Flow {
   readonly #job: Job;
   readonly #writer: HistoryWriter;
   readonly #execution: Execution;
-  readonly #attempts: number;
+  readonly #attempts: StepAttempts;
   readonly #hasParse: boolean;
 
   /** @internal */
-  constructor(job: Job, writer: HistoryWriter, attempts: number, hasParse: boolean) {
+  constructor(job: Job, writer: HistoryWriter, attempts: StepAttempts, hasParse: boolean) {
     this.#job = job;
     this.#writer = writer;
     this.#execution = writer.execution;
@@ -273,13 +280,13 @@ export class Flow {
 
   #settings(name: string, options: StepOptions): Pick<StepCall, "attempts" | "cancellable" | "timeout"> {
     checkOptions("step", options);
-    const { attempts = this.#attempts, cancellable = true } = options;
-    if (!Number.isInteger(attempts) || attempts < 1 || attempts > this.#attempts) {
-      throw invalid(
-        `the attempts of "${name}" must be an integer from 1 to ${this.#attempts}, which is its workflow's limit`,
-      );
+    const { ofJob, ofWorkflow } = this.#attempts;
+    const { attempts = ofJob, cancellable = true } = options;
+    const limit = Math.max(ofJob, ofWorkflow);
+    if (!Number.isInteger(attempts) || attempts < 1 || attempts > limit) {
+      throw invalid(`the attempts of "${name}" must be an integer from 1 to ${limit}, which is its workflow's limit`);
     }
-    return { attempts, cancellable, timeout: jobTimeout(options.timeout) };
+    return { attempts: Math.min(attempts, ofJob), cancellable, timeout: jobTimeout(options.timeout) };
   }
 
   /** Reports whether this job holds an ordering key that one of its children needs. */

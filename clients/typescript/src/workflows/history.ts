@@ -64,6 +64,8 @@ export type ChildResult = { status: "succeeded" | "too_large" | FailedStatus } &
   index: number;
   value: unknown;
   error: string;
+  /** Accompanies the status "cancelled". */
+  expired: true;
 }>;
 
 export function entryName(index: number): string {

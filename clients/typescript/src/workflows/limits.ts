@@ -1,7 +1,7 @@
 import { onAbort } from "../core/abort.js";
 import { now, settlesWithin } from "../core/clock.js";
 import { AlmanacError, hasReason } from "../core/errors.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
+import { GiveUp, Retry, Snooze } from "../core/verdicts.js";
 import { abandonDelay } from "../worker/attempt.js";
 import type { Run } from "../worker/runners.js";
 import type { OpenStep } from "./calls.js";
@@ -76,7 +76,7 @@ export class StepLimits {
     }
     // A late value counts, because the step has had its effect. A late error is usually the abort.
     return result.catch((cause) => {
-      const deliberate = cause instanceof GiveUp || cause instanceof Snooze;
+      const deliberate = cause instanceof GiveUp || cause instanceof Snooze || cause instanceof Retry;
       throw deliberate || cause === error ? cause : new AlmanacError(error.reason, error.message, { cause });
     });
   }

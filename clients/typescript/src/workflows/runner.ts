@@ -1,5 +1,5 @@
 import { hasReason } from "../core/errors.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
+import { GiveUp, Retry, Snooze } from "../core/verdicts.js";
 import { snoozeUnsupported } from "../worker/failures.js";
 import type { Job } from "../worker/job.js";
 import { type Run, runHandler } from "../worker/runners.js";
@@ -7,7 +7,7 @@ import type { Answer } from "../worker/updater.js";
 import { type Success, type Verdict, WorkflowAttempt } from "./attempt.js";
 import { argumentMismatch } from "./errors.js";
 import { Execution } from "./execution.js";
-import { Flow } from "./flow.js";
+import { Flow, type StepAttempts } from "./flow.js";
 import type { Entry } from "./history.js";
 import { StepLimits } from "./limits.js";
 import { RecordView } from "./record.js";
@@ -25,7 +25,7 @@ type Bind = (payload: Uint8Array) => Promise<Body>;
 export interface WorkflowJob {
   readonly job: Job;
   readonly keyspace: string;
-  readonly attempts: number;
+  readonly attempts: StepAttempts;
   readonly hasParse: boolean;
   /** Returns the shortest delay that the job's settings allow after a number of failures. */
   shortestBackoff(failures: number): number;
@@ -54,8 +54,8 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
     if (!unfinished) return success ? finishOf(answer, success) : answer;
   } catch (error) {
     if (!unfinished) throw error;
-    const deliberate = error instanceof Snooze || error instanceof GiveUp;
-    if (deliberate && !unfinished.record) throw error;
+    const choosesDelay = error instanceof Retry && !isVerdict(unfinished.error);
+    if ((isVerdict(error) || choosesDelay) && !unfinished.record) throw error;
     if (![error, Object(error).cause].includes(unfinished.error)) run.onError(error);
   }
   const { error, record } = unfinished;
@@ -63,6 +63,11 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
   if (!record.restart) return { record };
   await writeRestart(run.lease, record);
   return undefined;
+}
+
+/** Reports whether an error makes the worker do something other than retry the job as failed. */
+function isVerdict(error: unknown): boolean {
+  return error instanceof Snooze || error instanceof GiveUp;
 }
 
 /** Adds the received signals to the write that stores a workflow's result. */

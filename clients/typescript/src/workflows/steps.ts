@@ -1,6 +1,6 @@
 import { hasReason } from "../core/errors.js";
 import { countFitting, decodeStored, encodeReturned, maxNameBytes } from "../core/stored.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
+import { GiveUp, Snooze, withoutRetry } from "../core/verdicts.js";
 import { idempotencyKey } from "../steps/step-store.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { truncate } from "../worker/failures.js";
@@ -101,9 +101,10 @@ export class StepRunner {
     }
     if (job.signal.aborted) this.timedOut = true;
     this.#report(error, call.name); // The history will not have its stack.
-    call.thrown = error;
-    const { type: className, message } = summarize(error);
-    const exceededOwnLimit = call.timeout !== undefined && hasReason(error, "job_timeout");
+    const cause = withoutRetry(error);
+    call.thrown = cause;
+    const { type: className, message } = summarize(cause);
+    const exceededOwnLimit = call.timeout !== undefined && hasReason(cause, "job_timeout");
     const type = exceededOwnLimit ? "job_timeout" : className;
     const summary = { type: truncate(type, maxNameBytes), message: truncate(message, maxMessageBytes) };
     this.#finished.push({ ...this.#outcome(call, start), error: summary });
