@@ -235,7 +235,9 @@ func (x *Token) GetGrants() []string {
 
 // WhoAmIRequest asks for the identity of the caller.
 type WhoAmIRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 1,000 permissions to check for the caller, in the syntax of grants.
+	Checks        []string `protobuf:"bytes,1,rep,name=checks,proto3" json:"checks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -270,6 +272,13 @@ func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
+func (x *WhoAmIRequest) GetChecks() []string {
+	if x != nil {
+		return x.Checks
+	}
+	return nil
+}
+
 // WhoAmIResponse is the response to WhoAmIRequest.
 type WhoAmIResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -280,7 +289,15 @@ type WhoAmIResponse struct {
 	// When the caller's credentials expire, in milliseconds since 1970; 0 means never.
 	EndMs int64 `protobuf:"varint,3,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
 	// Whether access control is enabled. If it is not, every request is permitted.
-	On            bool `protobuf:"varint,4,opt,name=on,proto3" json:"on,omitempty"`
+	On bool `protobuf:"varint,4,opt,name=on,proto3" json:"on,omitempty"`
+	// Whether the caller has each permission in `checks`. Empty if the node is of release 0.5.0.
+	Allowed []bool `protobuf:"varint,5,rep,packed,name=allowed,proto3" json:"allowed,omitempty"`
+	// The actions, such as "read" or "inspect", that the caller may perform on at least one resource.
+	Actions []string `protobuf:"bytes,6,rep,name=actions,proto3" json:"actions,omitempty"`
+	// How the caller has authenticated: "login", "certificate" or "token NAME". Empty if it has not.
+	Credential string `protobuf:"bytes,7,opt,name=credential,proto3" json:"credential,omitempty"`
+	// The cluster's approximate time, in milliseconds since 1970.
+	NowMs         int64 `protobuf:"varint,8,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -341,6 +358,34 @@ func (x *WhoAmIResponse) GetOn() bool {
 		return x.On
 	}
 	return false
+}
+
+func (x *WhoAmIResponse) GetAllowed() []bool {
+	if x != nil {
+		return x.Allowed
+	}
+	return nil
+}
+
+func (x *WhoAmIResponse) GetActions() []string {
+	if x != nil {
+		return x.Actions
+	}
+	return nil
+}
+
+func (x *WhoAmIResponse) GetCredential() string {
+	if x != nil {
+		return x.Credential
+	}
+	return ""
+}
+
+func (x *WhoAmIResponse) GetNowMs() int64 {
+	if x != nil {
+		return x.NowMs
+	}
+	return 0
 }
 
 // LoginRequest authenticates a user by password.
@@ -462,6 +507,90 @@ func (x *LoginResponse) GetLastsMs() int64 {
 	return 0
 }
 
+// LogoutRequest ends the caller's login.
+type LogoutRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LogoutRequest) Reset() {
+	*x = LogoutRequest{}
+	mi := &file_almanac_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LogoutRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LogoutRequest) ProtoMessage() {}
+
+func (x *LogoutRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LogoutRequest.ProtoReflect.Descriptor instead.
+func (*LogoutRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+// LogoutResponse is the response to LogoutRequest.
+type LogoutResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
+	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LogoutResponse) Reset() {
+	*x = LogoutResponse{}
+	mi := &file_almanac_v1_access_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LogoutResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LogoutResponse) ProtoMessage() {}
+
+func (x *LogoutResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_access_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LogoutResponse.ProtoReflect.Descriptor instead.
+func (*LogoutResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *LogoutResponse) GetPending() string {
+	if x != nil {
+		return x.Pending
+	}
+	return ""
+}
+
 // AccessCheckRequest names a user and the permission to check.
 type AccessCheckRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -475,7 +604,7 @@ type AccessCheckRequest struct {
 
 func (x *AccessCheckRequest) Reset() {
 	*x = AccessCheckRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[7]
+	mi := &file_almanac_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -487,7 +616,7 @@ func (x *AccessCheckRequest) String() string {
 func (*AccessCheckRequest) ProtoMessage() {}
 
 func (x *AccessCheckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[7]
+	mi := &file_almanac_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -500,7 +629,7 @@ func (x *AccessCheckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessCheckRequest.ProtoReflect.Descriptor instead.
 func (*AccessCheckRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AccessCheckRequest) GetUser() string {
@@ -530,7 +659,7 @@ type AccessCheckResponse struct {
 
 func (x *AccessCheckResponse) Reset() {
 	*x = AccessCheckResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[8]
+	mi := &file_almanac_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -542,7 +671,7 @@ func (x *AccessCheckResponse) String() string {
 func (*AccessCheckResponse) ProtoMessage() {}
 
 func (x *AccessCheckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[8]
+	mi := &file_almanac_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -555,7 +684,7 @@ func (x *AccessCheckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessCheckResponse.ProtoReflect.Descriptor instead.
 func (*AccessCheckResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AccessCheckResponse) GetAllowed() bool {
@@ -583,7 +712,7 @@ type AccessSetRequest struct {
 
 func (x *AccessSetRequest) Reset() {
 	*x = AccessSetRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[9]
+	mi := &file_almanac_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -595,7 +724,7 @@ func (x *AccessSetRequest) String() string {
 func (*AccessSetRequest) ProtoMessage() {}
 
 func (x *AccessSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[9]
+	mi := &file_almanac_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -608,7 +737,7 @@ func (x *AccessSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessSetRequest.ProtoReflect.Descriptor instead.
 func (*AccessSetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AccessSetRequest) GetOn() bool {
@@ -630,7 +759,7 @@ type AccessSetResponse struct {
 
 func (x *AccessSetResponse) Reset() {
 	*x = AccessSetResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[10]
+	mi := &file_almanac_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +771,7 @@ func (x *AccessSetResponse) String() string {
 func (*AccessSetResponse) ProtoMessage() {}
 
 func (x *AccessSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[10]
+	mi := &file_almanac_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +784,7 @@ func (x *AccessSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessSetResponse.ProtoReflect.Descriptor instead.
 func (*AccessSetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AccessSetResponse) GetPending() string {
@@ -678,7 +807,7 @@ type CreateUserRequest struct {
 
 func (x *CreateUserRequest) Reset() {
 	*x = CreateUserRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[11]
+	mi := &file_almanac_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +819,7 @@ func (x *CreateUserRequest) String() string {
 func (*CreateUserRequest) ProtoMessage() {}
 
 func (x *CreateUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[11]
+	mi := &file_almanac_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -703,7 +832,7 @@ func (x *CreateUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateUserRequest.ProtoReflect.Descriptor instead.
 func (*CreateUserRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CreateUserRequest) GetUser() *User {
@@ -734,7 +863,7 @@ type CreateUserResponse struct {
 
 func (x *CreateUserResponse) Reset() {
 	*x = CreateUserResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[12]
+	mi := &file_almanac_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -746,7 +875,7 @@ func (x *CreateUserResponse) String() string {
 func (*CreateUserResponse) ProtoMessage() {}
 
 func (x *CreateUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[12]
+	mi := &file_almanac_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -759,7 +888,7 @@ func (x *CreateUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateUserResponse.ProtoReflect.Descriptor instead.
 func (*CreateUserResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CreateUserResponse) GetUser() *User {
@@ -804,7 +933,7 @@ type AlterUserRequest struct {
 
 func (x *AlterUserRequest) Reset() {
 	*x = AlterUserRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[13]
+	mi := &file_almanac_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -816,7 +945,7 @@ func (x *AlterUserRequest) String() string {
 func (*AlterUserRequest) ProtoMessage() {}
 
 func (x *AlterUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[13]
+	mi := &file_almanac_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -829,7 +958,7 @@ func (x *AlterUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterUserRequest.ProtoReflect.Descriptor instead.
 func (*AlterUserRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AlterUserRequest) GetName() string {
@@ -909,7 +1038,7 @@ type AlterUserResponse struct {
 
 func (x *AlterUserResponse) Reset() {
 	*x = AlterUserResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[14]
+	mi := &file_almanac_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -921,7 +1050,7 @@ func (x *AlterUserResponse) String() string {
 func (*AlterUserResponse) ProtoMessage() {}
 
 func (x *AlterUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[14]
+	mi := &file_almanac_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -934,7 +1063,7 @@ func (x *AlterUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterUserResponse.ProtoReflect.Descriptor instead.
 func (*AlterUserResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AlterUserResponse) GetUser() *User {
@@ -962,7 +1091,7 @@ type DeleteUserRequest struct {
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[15]
+	mi := &file_almanac_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -974,7 +1103,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[15]
+	mi := &file_almanac_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -987,7 +1116,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -1009,7 +1138,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[16]
+	mi := &file_almanac_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1021,7 +1150,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[16]
+	mi := &file_almanac_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1034,7 +1163,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteUserResponse) GetPending() string {
@@ -1053,7 +1182,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[17]
+	mi := &file_almanac_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1065,7 +1194,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[17]
+	mi := &file_almanac_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1078,7 +1207,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 // ListUsersResponse is the response to ListUsersRequest.
@@ -1092,7 +1221,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[18]
+	mi := &file_almanac_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1104,7 +1233,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[18]
+	mi := &file_almanac_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1117,7 +1246,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -1138,7 +1267,7 @@ type CreateRoleRequest struct {
 
 func (x *CreateRoleRequest) Reset() {
 	*x = CreateRoleRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[19]
+	mi := &file_almanac_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1150,7 +1279,7 @@ func (x *CreateRoleRequest) String() string {
 func (*CreateRoleRequest) ProtoMessage() {}
 
 func (x *CreateRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[19]
+	mi := &file_almanac_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1163,7 +1292,7 @@ func (x *CreateRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRoleRequest.ProtoReflect.Descriptor instead.
 func (*CreateRoleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CreateRoleRequest) GetRole() *Role {
@@ -1187,7 +1316,7 @@ type CreateRoleResponse struct {
 
 func (x *CreateRoleResponse) Reset() {
 	*x = CreateRoleResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[20]
+	mi := &file_almanac_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1328,7 @@ func (x *CreateRoleResponse) String() string {
 func (*CreateRoleResponse) ProtoMessage() {}
 
 func (x *CreateRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[20]
+	mi := &file_almanac_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1341,7 @@ func (x *CreateRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRoleResponse.ProtoReflect.Descriptor instead.
 func (*CreateRoleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CreateRoleResponse) GetRole() *Role {
@@ -1244,7 +1373,7 @@ type AlterRoleRequest struct {
 
 func (x *AlterRoleRequest) Reset() {
 	*x = AlterRoleRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[21]
+	mi := &file_almanac_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1256,7 +1385,7 @@ func (x *AlterRoleRequest) String() string {
 func (*AlterRoleRequest) ProtoMessage() {}
 
 func (x *AlterRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[21]
+	mi := &file_almanac_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1269,7 +1398,7 @@ func (x *AlterRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterRoleRequest.ProtoReflect.Descriptor instead.
 func (*AlterRoleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AlterRoleRequest) GetName() string {
@@ -1307,7 +1436,7 @@ type AlterRoleResponse struct {
 
 func (x *AlterRoleResponse) Reset() {
 	*x = AlterRoleResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[22]
+	mi := &file_almanac_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1319,7 +1448,7 @@ func (x *AlterRoleResponse) String() string {
 func (*AlterRoleResponse) ProtoMessage() {}
 
 func (x *AlterRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[22]
+	mi := &file_almanac_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1332,7 +1461,7 @@ func (x *AlterRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterRoleResponse.ProtoReflect.Descriptor instead.
 func (*AlterRoleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AlterRoleResponse) GetRole() *Role {
@@ -1360,7 +1489,7 @@ type DeleteRoleRequest struct {
 
 func (x *DeleteRoleRequest) Reset() {
 	*x = DeleteRoleRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[23]
+	mi := &file_almanac_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1372,7 +1501,7 @@ func (x *DeleteRoleRequest) String() string {
 func (*DeleteRoleRequest) ProtoMessage() {}
 
 func (x *DeleteRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[23]
+	mi := &file_almanac_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1385,7 +1514,7 @@ func (x *DeleteRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRoleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRoleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteRoleRequest) GetName() string {
@@ -1407,7 +1536,7 @@ type DeleteRoleResponse struct {
 
 func (x *DeleteRoleResponse) Reset() {
 	*x = DeleteRoleResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[24]
+	mi := &file_almanac_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1548,7 @@ func (x *DeleteRoleResponse) String() string {
 func (*DeleteRoleResponse) ProtoMessage() {}
 
 func (x *DeleteRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[24]
+	mi := &file_almanac_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1561,7 @@ func (x *DeleteRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRoleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRoleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteRoleResponse) GetPending() string {
@@ -1451,7 +1580,7 @@ type ListRolesRequest struct {
 
 func (x *ListRolesRequest) Reset() {
 	*x = ListRolesRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[25]
+	mi := &file_almanac_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1592,7 @@ func (x *ListRolesRequest) String() string {
 func (*ListRolesRequest) ProtoMessage() {}
 
 func (x *ListRolesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[25]
+	mi := &file_almanac_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1605,7 @@ func (x *ListRolesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRolesRequest.ProtoReflect.Descriptor instead.
 func (*ListRolesRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 // ListRolesResponse is the response to ListRolesRequest.
@@ -1490,7 +1619,7 @@ type ListRolesResponse struct {
 
 func (x *ListRolesResponse) Reset() {
 	*x = ListRolesResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[26]
+	mi := &file_almanac_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1502,7 +1631,7 @@ func (x *ListRolesResponse) String() string {
 func (*ListRolesResponse) ProtoMessage() {}
 
 func (x *ListRolesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[26]
+	mi := &file_almanac_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1515,7 +1644,7 @@ func (x *ListRolesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRolesResponse.ProtoReflect.Descriptor instead.
 func (*ListRolesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListRolesResponse) GetRoles() []*Role {
@@ -1536,7 +1665,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[27]
+	mi := &file_almanac_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1677,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[27]
+	mi := &file_almanac_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1690,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CreateTokenRequest) GetToken() *Token {
@@ -1588,7 +1717,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[28]
+	mi := &file_almanac_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1729,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[28]
+	mi := &file_almanac_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1742,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -1648,7 +1777,7 @@ type DeleteTokenRequest struct {
 
 func (x *DeleteTokenRequest) Reset() {
 	*x = DeleteTokenRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[29]
+	mi := &file_almanac_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1789,7 @@ func (x *DeleteTokenRequest) String() string {
 func (*DeleteTokenRequest) ProtoMessage() {}
 
 func (x *DeleteTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[29]
+	mi := &file_almanac_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1802,7 @@ func (x *DeleteTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTokenRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTokenRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteTokenRequest) GetName() string {
@@ -1695,7 +1824,7 @@ type DeleteTokenResponse struct {
 
 func (x *DeleteTokenResponse) Reset() {
 	*x = DeleteTokenResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[30]
+	mi := &file_almanac_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1707,7 +1836,7 @@ func (x *DeleteTokenResponse) String() string {
 func (*DeleteTokenResponse) ProtoMessage() {}
 
 func (x *DeleteTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[30]
+	mi := &file_almanac_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1720,7 +1849,7 @@ func (x *DeleteTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTokenResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTokenResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DeleteTokenResponse) GetPending() string {
@@ -1739,7 +1868,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_almanac_v1_access_proto_msgTypes[31]
+	mi := &file_almanac_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1880,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[31]
+	mi := &file_almanac_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1893,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 // ListTokensResponse is the response to ListTokensRequest.
@@ -1778,7 +1907,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_almanac_v1_access_proto_msgTypes[32]
+	mi := &file_almanac_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1919,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_access_proto_msgTypes[32]
+	mi := &file_almanac_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1932,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_access_proto_rawDescGZIP(), []int{32}
+	return file_almanac_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -1818,7 +1947,7 @@ var File_almanac_v1_access_proto protoreflect.FileDescriptor
 const file_almanac_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/access.proto\x12\n" +
-	"almanac.v1\"\x8c\x01\n" +
+	"almanac.v1\x1a\x16almanac/v1/level.proto\"\x8c\x01\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06grants\x18\x02 \x03(\tR\x06grants\x12\x14\n" +
@@ -1833,20 +1962,30 @@ const file_almanac_v1_access_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x15\n" +
 	"\x06end_ms\x18\x03 \x01(\x03R\x05endMs\x12\x16\n" +
-	"\x06grants\x18\x04 \x03(\tR\x06grants\"\x0f\n" +
-	"\rWhoAmIRequest\"c\n" +
+	"\x06grants\x18\x04 \x03(\tR\x06grants\"/\n" +
+	"\rWhoAmIRequest\x12\x1e\n" +
+	"\x06checks\x18\x01 \x03(\tB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06checks\"\xce\x01\n" +
 	"\x0eWhoAmIResponse\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x16\n" +
 	"\x06grants\x18\x02 \x03(\tR\x06grants\x12\x15\n" +
 	"\x06end_ms\x18\x03 \x01(\x03R\x05endMs\x12\x0e\n" +
-	"\x02on\x18\x04 \x01(\bR\x02on\"Y\n" +
+	"\x02on\x18\x04 \x01(\bR\x02on\x12\x18\n" +
+	"\aallowed\x18\x05 \x03(\bR\aallowed\x12\x18\n" +
+	"\aactions\x18\x06 \x03(\tR\aactions\x12\x1e\n" +
+	"\n" +
+	"credential\x18\a \x01(\tR\n" +
+	"credential\x12\x15\n" +
+	"\x06now_ms\x18\b \x01(\x03R\x05nowMs\"Y\n" +
 	"\fLoginRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1a\n" +
 	"\bpassword\x18\x02 \x01(\tR\bpassword\x12\x19\n" +
 	"\blasts_ms\x18\x03 \x01(\x03R\alastsMs\"@\n" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x19\n" +
-	"\blasts_ms\x18\x02 \x01(\x03R\alastsMs\">\n" +
+	"\blasts_ms\x18\x02 \x01(\x03R\alastsMs\"\x0f\n" +
+	"\rLogoutRequest\"*\n" +
+	"\x0eLogoutResponse\x12\x18\n" +
+	"\apending\x18\x01 \x01(\tR\apending\">\n" +
 	"\x12AccessCheckRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n" +
 	"\x05grant\x18\x02 \x01(\tR\x05grant\"I\n" +
@@ -1918,10 +2057,11 @@ const file_almanac_v1_access_proto_rawDesc = "" +
 	"\apending\x18\x01 \x01(\tR\apending\"\x13\n" +
 	"\x11ListTokensRequest\"?\n" +
 	"\x12ListTokensResponse\x12)\n" +
-	"\x06tokens\x18\x01 \x03(\v2\x11.almanac.v1.TokenR\x06tokens2\xde\b\n" +
+	"\x06tokens\x18\x01 \x03(\v2\x11.almanac.v1.TokenR\x06tokens2\x9f\t\n" +
 	"\x06Access\x12?\n" +
 	"\x06WhoAmI\x12\x19.almanac.v1.WhoAmIRequest\x1a\x1a.almanac.v1.WhoAmIResponse\x12<\n" +
-	"\x05Login\x12\x18.almanac.v1.LoginRequest\x1a\x19.almanac.v1.LoginResponse\x12H\n" +
+	"\x05Login\x12\x18.almanac.v1.LoginRequest\x1a\x19.almanac.v1.LoginResponse\x12?\n" +
+	"\x06Logout\x12\x19.almanac.v1.LogoutRequest\x1a\x1a.almanac.v1.LogoutResponse\x12H\n" +
 	"\x05Check\x12\x1e.almanac.v1.AccessCheckRequest\x1a\x1f.almanac.v1.AccessCheckResponse\x12B\n" +
 	"\x03Set\x12\x1c.almanac.v1.AccessSetRequest\x1a\x1d.almanac.v1.AccessSetResponse\x12K\n" +
 	"\n" +
@@ -1953,7 +2093,7 @@ func file_almanac_v1_access_proto_rawDescGZIP() []byte {
 	return file_almanac_v1_access_proto_rawDescData
 }
 
-var file_almanac_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_almanac_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_almanac_v1_access_proto_goTypes = []any{
 	(*User)(nil),                // 0: almanac.v1.User
 	(*Role)(nil),                // 1: almanac.v1.Role
@@ -1962,32 +2102,34 @@ var file_almanac_v1_access_proto_goTypes = []any{
 	(*WhoAmIResponse)(nil),      // 4: almanac.v1.WhoAmIResponse
 	(*LoginRequest)(nil),        // 5: almanac.v1.LoginRequest
 	(*LoginResponse)(nil),       // 6: almanac.v1.LoginResponse
-	(*AccessCheckRequest)(nil),  // 7: almanac.v1.AccessCheckRequest
-	(*AccessCheckResponse)(nil), // 8: almanac.v1.AccessCheckResponse
-	(*AccessSetRequest)(nil),    // 9: almanac.v1.AccessSetRequest
-	(*AccessSetResponse)(nil),   // 10: almanac.v1.AccessSetResponse
-	(*CreateUserRequest)(nil),   // 11: almanac.v1.CreateUserRequest
-	(*CreateUserResponse)(nil),  // 12: almanac.v1.CreateUserResponse
-	(*AlterUserRequest)(nil),    // 13: almanac.v1.AlterUserRequest
-	(*AlterUserResponse)(nil),   // 14: almanac.v1.AlterUserResponse
-	(*DeleteUserRequest)(nil),   // 15: almanac.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),  // 16: almanac.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),    // 17: almanac.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),   // 18: almanac.v1.ListUsersResponse
-	(*CreateRoleRequest)(nil),   // 19: almanac.v1.CreateRoleRequest
-	(*CreateRoleResponse)(nil),  // 20: almanac.v1.CreateRoleResponse
-	(*AlterRoleRequest)(nil),    // 21: almanac.v1.AlterRoleRequest
-	(*AlterRoleResponse)(nil),   // 22: almanac.v1.AlterRoleResponse
-	(*DeleteRoleRequest)(nil),   // 23: almanac.v1.DeleteRoleRequest
-	(*DeleteRoleResponse)(nil),  // 24: almanac.v1.DeleteRoleResponse
-	(*ListRolesRequest)(nil),    // 25: almanac.v1.ListRolesRequest
-	(*ListRolesResponse)(nil),   // 26: almanac.v1.ListRolesResponse
-	(*CreateTokenRequest)(nil),  // 27: almanac.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil), // 28: almanac.v1.CreateTokenResponse
-	(*DeleteTokenRequest)(nil),  // 29: almanac.v1.DeleteTokenRequest
-	(*DeleteTokenResponse)(nil), // 30: almanac.v1.DeleteTokenResponse
-	(*ListTokensRequest)(nil),   // 31: almanac.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),  // 32: almanac.v1.ListTokensResponse
+	(*LogoutRequest)(nil),       // 7: almanac.v1.LogoutRequest
+	(*LogoutResponse)(nil),      // 8: almanac.v1.LogoutResponse
+	(*AccessCheckRequest)(nil),  // 9: almanac.v1.AccessCheckRequest
+	(*AccessCheckResponse)(nil), // 10: almanac.v1.AccessCheckResponse
+	(*AccessSetRequest)(nil),    // 11: almanac.v1.AccessSetRequest
+	(*AccessSetResponse)(nil),   // 12: almanac.v1.AccessSetResponse
+	(*CreateUserRequest)(nil),   // 13: almanac.v1.CreateUserRequest
+	(*CreateUserResponse)(nil),  // 14: almanac.v1.CreateUserResponse
+	(*AlterUserRequest)(nil),    // 15: almanac.v1.AlterUserRequest
+	(*AlterUserResponse)(nil),   // 16: almanac.v1.AlterUserResponse
+	(*DeleteUserRequest)(nil),   // 17: almanac.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),  // 18: almanac.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),    // 19: almanac.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),   // 20: almanac.v1.ListUsersResponse
+	(*CreateRoleRequest)(nil),   // 21: almanac.v1.CreateRoleRequest
+	(*CreateRoleResponse)(nil),  // 22: almanac.v1.CreateRoleResponse
+	(*AlterRoleRequest)(nil),    // 23: almanac.v1.AlterRoleRequest
+	(*AlterRoleResponse)(nil),   // 24: almanac.v1.AlterRoleResponse
+	(*DeleteRoleRequest)(nil),   // 25: almanac.v1.DeleteRoleRequest
+	(*DeleteRoleResponse)(nil),  // 26: almanac.v1.DeleteRoleResponse
+	(*ListRolesRequest)(nil),    // 27: almanac.v1.ListRolesRequest
+	(*ListRolesResponse)(nil),   // 28: almanac.v1.ListRolesResponse
+	(*CreateTokenRequest)(nil),  // 29: almanac.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil), // 30: almanac.v1.CreateTokenResponse
+	(*DeleteTokenRequest)(nil),  // 31: almanac.v1.DeleteTokenRequest
+	(*DeleteTokenResponse)(nil), // 32: almanac.v1.DeleteTokenResponse
+	(*ListTokensRequest)(nil),   // 33: almanac.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),  // 34: almanac.v1.ListTokensResponse
 }
 var file_almanac_v1_access_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.CreateUserRequest.user:type_name -> almanac.v1.User
@@ -2003,36 +2145,38 @@ var file_almanac_v1_access_proto_depIdxs = []int32{
 	2,  // 10: almanac.v1.ListTokensResponse.tokens:type_name -> almanac.v1.Token
 	3,  // 11: almanac.v1.Access.WhoAmI:input_type -> almanac.v1.WhoAmIRequest
 	5,  // 12: almanac.v1.Access.Login:input_type -> almanac.v1.LoginRequest
-	7,  // 13: almanac.v1.Access.Check:input_type -> almanac.v1.AccessCheckRequest
-	9,  // 14: almanac.v1.Access.Set:input_type -> almanac.v1.AccessSetRequest
-	11, // 15: almanac.v1.Access.CreateUser:input_type -> almanac.v1.CreateUserRequest
-	13, // 16: almanac.v1.Access.AlterUser:input_type -> almanac.v1.AlterUserRequest
-	15, // 17: almanac.v1.Access.DeleteUser:input_type -> almanac.v1.DeleteUserRequest
-	17, // 18: almanac.v1.Access.ListUsers:input_type -> almanac.v1.ListUsersRequest
-	19, // 19: almanac.v1.Access.CreateRole:input_type -> almanac.v1.CreateRoleRequest
-	21, // 20: almanac.v1.Access.AlterRole:input_type -> almanac.v1.AlterRoleRequest
-	23, // 21: almanac.v1.Access.DeleteRole:input_type -> almanac.v1.DeleteRoleRequest
-	25, // 22: almanac.v1.Access.ListRoles:input_type -> almanac.v1.ListRolesRequest
-	27, // 23: almanac.v1.Access.CreateToken:input_type -> almanac.v1.CreateTokenRequest
-	29, // 24: almanac.v1.Access.DeleteToken:input_type -> almanac.v1.DeleteTokenRequest
-	31, // 25: almanac.v1.Access.ListTokens:input_type -> almanac.v1.ListTokensRequest
-	4,  // 26: almanac.v1.Access.WhoAmI:output_type -> almanac.v1.WhoAmIResponse
-	6,  // 27: almanac.v1.Access.Login:output_type -> almanac.v1.LoginResponse
-	8,  // 28: almanac.v1.Access.Check:output_type -> almanac.v1.AccessCheckResponse
-	10, // 29: almanac.v1.Access.Set:output_type -> almanac.v1.AccessSetResponse
-	12, // 30: almanac.v1.Access.CreateUser:output_type -> almanac.v1.CreateUserResponse
-	14, // 31: almanac.v1.Access.AlterUser:output_type -> almanac.v1.AlterUserResponse
-	16, // 32: almanac.v1.Access.DeleteUser:output_type -> almanac.v1.DeleteUserResponse
-	18, // 33: almanac.v1.Access.ListUsers:output_type -> almanac.v1.ListUsersResponse
-	20, // 34: almanac.v1.Access.CreateRole:output_type -> almanac.v1.CreateRoleResponse
-	22, // 35: almanac.v1.Access.AlterRole:output_type -> almanac.v1.AlterRoleResponse
-	24, // 36: almanac.v1.Access.DeleteRole:output_type -> almanac.v1.DeleteRoleResponse
-	26, // 37: almanac.v1.Access.ListRoles:output_type -> almanac.v1.ListRolesResponse
-	28, // 38: almanac.v1.Access.CreateToken:output_type -> almanac.v1.CreateTokenResponse
-	30, // 39: almanac.v1.Access.DeleteToken:output_type -> almanac.v1.DeleteTokenResponse
-	32, // 40: almanac.v1.Access.ListTokens:output_type -> almanac.v1.ListTokensResponse
-	26, // [26:41] is the sub-list for method output_type
-	11, // [11:26] is the sub-list for method input_type
+	7,  // 13: almanac.v1.Access.Logout:input_type -> almanac.v1.LogoutRequest
+	9,  // 14: almanac.v1.Access.Check:input_type -> almanac.v1.AccessCheckRequest
+	11, // 15: almanac.v1.Access.Set:input_type -> almanac.v1.AccessSetRequest
+	13, // 16: almanac.v1.Access.CreateUser:input_type -> almanac.v1.CreateUserRequest
+	15, // 17: almanac.v1.Access.AlterUser:input_type -> almanac.v1.AlterUserRequest
+	17, // 18: almanac.v1.Access.DeleteUser:input_type -> almanac.v1.DeleteUserRequest
+	19, // 19: almanac.v1.Access.ListUsers:input_type -> almanac.v1.ListUsersRequest
+	21, // 20: almanac.v1.Access.CreateRole:input_type -> almanac.v1.CreateRoleRequest
+	23, // 21: almanac.v1.Access.AlterRole:input_type -> almanac.v1.AlterRoleRequest
+	25, // 22: almanac.v1.Access.DeleteRole:input_type -> almanac.v1.DeleteRoleRequest
+	27, // 23: almanac.v1.Access.ListRoles:input_type -> almanac.v1.ListRolesRequest
+	29, // 24: almanac.v1.Access.CreateToken:input_type -> almanac.v1.CreateTokenRequest
+	31, // 25: almanac.v1.Access.DeleteToken:input_type -> almanac.v1.DeleteTokenRequest
+	33, // 26: almanac.v1.Access.ListTokens:input_type -> almanac.v1.ListTokensRequest
+	4,  // 27: almanac.v1.Access.WhoAmI:output_type -> almanac.v1.WhoAmIResponse
+	6,  // 28: almanac.v1.Access.Login:output_type -> almanac.v1.LoginResponse
+	8,  // 29: almanac.v1.Access.Logout:output_type -> almanac.v1.LogoutResponse
+	10, // 30: almanac.v1.Access.Check:output_type -> almanac.v1.AccessCheckResponse
+	12, // 31: almanac.v1.Access.Set:output_type -> almanac.v1.AccessSetResponse
+	14, // 32: almanac.v1.Access.CreateUser:output_type -> almanac.v1.CreateUserResponse
+	16, // 33: almanac.v1.Access.AlterUser:output_type -> almanac.v1.AlterUserResponse
+	18, // 34: almanac.v1.Access.DeleteUser:output_type -> almanac.v1.DeleteUserResponse
+	20, // 35: almanac.v1.Access.ListUsers:output_type -> almanac.v1.ListUsersResponse
+	22, // 36: almanac.v1.Access.CreateRole:output_type -> almanac.v1.CreateRoleResponse
+	24, // 37: almanac.v1.Access.AlterRole:output_type -> almanac.v1.AlterRoleResponse
+	26, // 38: almanac.v1.Access.DeleteRole:output_type -> almanac.v1.DeleteRoleResponse
+	28, // 39: almanac.v1.Access.ListRoles:output_type -> almanac.v1.ListRolesResponse
+	30, // 40: almanac.v1.Access.CreateToken:output_type -> almanac.v1.CreateTokenResponse
+	32, // 41: almanac.v1.Access.DeleteToken:output_type -> almanac.v1.DeleteTokenResponse
+	34, // 42: almanac.v1.Access.ListTokens:output_type -> almanac.v1.ListTokensResponse
+	27, // [27:43] is the sub-list for method output_type
+	11, // [11:27] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
 	11, // [11:11] is the sub-list for extension extendee
 	0,  // [0:11] is the sub-list for field type_name
@@ -2043,14 +2187,15 @@ func file_almanac_v1_access_proto_init() {
 	if File_almanac_v1_access_proto != nil {
 		return
 	}
-	file_almanac_v1_access_proto_msgTypes[13].OneofWrappers = []any{}
+	file_almanac_v1_level_proto_init()
+	file_almanac_v1_access_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_access_proto_rawDesc), len(file_almanac_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Access_WhoAmI_FullMethodName      = "/almanac.v1.Access/WhoAmI"
 	Access_Login_FullMethodName       = "/almanac.v1.Access/Login"
+	Access_Logout_FullMethodName      = "/almanac.v1.Access/Logout"
 	Access_Check_FullMethodName       = "/almanac.v1.Access/Check"
 	Access_Set_FullMethodName         = "/almanac.v1.Access/Set"
 	Access_CreateUser_FullMethodName  = "/almanac.v1.Access/CreateUser"
@@ -44,14 +45,17 @@ const (
 // enabled, every request is permitted.
 //
 // A grant is a permission written as text. Examples are `read:shop/orders/*`, `write:shop/[a,m)`,
-// `publish:mail-*`, `manage:shop/*`, `view` and `admin`. A user has its own grants and the grants
-// of its roles.
+// `publish:mail-*`, `inspect:mail`, `manage:shop/*`, `view` and `admin`. A user has its own grants
+// and the grants of its roles.
 type AccessClient interface {
 	// WhoAmI returns the authenticated user of the call and that user's permissions.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error)
 	// Login checks a password and returns a temporary token. After a wrong password, the server
 	// enforces a delay before that user can log in from the same address.
 	Login(ctx context.Context, in *LoginRequest, opts ...grpc.CallOption) (*LoginResponse, error)
+	// Logout revokes the login token with which it is called, on all nodes. The user's other logins
+	// and API tokens stay valid. It needs feature level 10.
+	Logout(ctx context.Context, in *LogoutRequest, opts ...grpc.CallOption) (*LogoutResponse, error)
 	// Check reports whether a user has a permission, and explains the decision.
 	Check(ctx context.Context, in *AccessCheckRequest, opts ...grpc.CallOption) (*AccessCheckResponse, error)
 	// Set enables or disables access control. Only a cluster administrator can enable it, and must
@@ -103,6 +107,16 @@ func (c *accessClient) Login(ctx context.Context, in *LoginRequest, opts ...grpc
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LoginResponse)
 	err := c.cc.Invoke(ctx, Access_Login_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessClient) Logout(ctx context.Context, in *LogoutRequest, opts ...grpc.CallOption) (*LogoutResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LogoutResponse)
+	err := c.cc.Invoke(ctx, Access_Logout_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -247,14 +261,17 @@ func (c *accessClient) ListTokens(ctx context.Context, in *ListTokensRequest, op
 // enabled, every request is permitted.
 //
 // A grant is a permission written as text. Examples are `read:shop/orders/*`, `write:shop/[a,m)`,
-// `publish:mail-*`, `manage:shop/*`, `view` and `admin`. A user has its own grants and the grants
-// of its roles.
+// `publish:mail-*`, `inspect:mail`, `manage:shop/*`, `view` and `admin`. A user has its own grants
+// and the grants of its roles.
 type AccessServer interface {
 	// WhoAmI returns the authenticated user of the call and that user's permissions.
 	WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error)
 	// Login checks a password and returns a temporary token. After a wrong password, the server
 	// enforces a delay before that user can log in from the same address.
 	Login(context.Context, *LoginRequest) (*LoginResponse, error)
+	// Logout revokes the login token with which it is called, on all nodes. The user's other logins
+	// and API tokens stay valid. It needs feature level 10.
+	Logout(context.Context, *LogoutRequest) (*LogoutResponse, error)
 	// Check reports whether a user has a permission, and explains the decision.
 	Check(context.Context, *AccessCheckRequest) (*AccessCheckResponse, error)
 	// Set enables or disables access control. Only a cluster administrator can enable it, and must
@@ -297,6 +314,9 @@ func (UnimplementedAccessServer) WhoAmI(context.Context, *WhoAmIRequest) (*WhoAm
 }
 func (UnimplementedAccessServer) Login(context.Context, *LoginRequest) (*LoginResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Login not implemented")
+}
+func (UnimplementedAccessServer) Logout(context.Context, *LogoutRequest) (*LogoutResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Logout not implemented")
 }
 func (UnimplementedAccessServer) Check(context.Context, *AccessCheckRequest) (*AccessCheckResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Check not implemented")
@@ -390,6 +410,24 @@ func _Access_Login_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServer).Login(ctx, req.(*LoginRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Access_Logout_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LogoutRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServer).Logout(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Access_Logout_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServer).Logout(ctx, req.(*LogoutRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -642,6 +680,10 @@ var Access_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Login",
 			Handler:    _Access_Login_Handler,
+		},
+		{
+			MethodName: "Logout",
+			Handler:    _Access_Logout_Handler,
 		},
 		{
 			MethodName: "Check",

@@ -113,7 +113,8 @@ type Group struct {
 	GroupId uint64 `protobuf:"varint,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The group's policy, with every field set.
 	Policy *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The URL to which the cluster pushes the group's events; empty for an ordinary group.
+	// The URL to which the cluster pushes the group's events; empty for an ordinary group. A caller
+	// who may not subscribe gets only its scheme and host, followed by "/...".
 	PushUrl string `protobuf:"bytes,4,opt,name=push_url,json=pushUrl,proto3" json:"push_url,omitempty"`
 	// Whether the pushed requests are signed. The secret itself is never returned.
 	PushSigned    bool `protobuf:"varint,5,opt,name=push_signed,json=pushSigned,proto3" json:"push_signed,omitempty"`

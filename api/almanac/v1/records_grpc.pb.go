@@ -41,16 +41,17 @@ type RecordsClient interface {
 	// write succeeds or fails independently.
 	Write(ctx context.Context, in *RecordsWriteRequest, opts ...grpc.CallOption) (*RecordsWriteResponse, error)
 	// Load returns records with their steps and signals. A worker calls it before an attempt's first
-	// step. It needs the permission to subscribe.
+	// step. It needs the permission to inspect.
 	Load(ctx context.Context, in *RecordsLoadRequest, opts ...grpc.CallOption) (*RecordsLoadResponse, error)
 	// Await is a long poll that returns as soon as some of the jobs have ended. It needs the
-	// permission to publish. It also waits for a missing group, and then fails with "not_found".
+	// permission to publish or to inspect. It also waits for a missing group, and then fails with
+	// "not_found".
 	Await(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (*RecordsAwaitResponse, error)
 	// AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
 	// stream ends when all jobs have ended or the wait is over. A message may be empty.
 	AwaitAll(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordsAwaitResponse], error)
-	// Describe returns the current state of one job. It needs the permission to publish, or with
-	// `steps` the permission to subscribe.
+	// Describe returns the current state of one job. It needs the permission to inspect. Without
+	// `steps`, the permission to publish is enough.
 	Describe(ctx context.Context, in *RecordsDescribeRequest, opts ...grpc.CallOption) (*RecordsDescribeResponse, error)
 	// Signal stores a value once for all groups of an event, and ends their waits for its name. It
 	// fails with "not_found" if the event does not exist. It needs the permission to publish. Only a
@@ -149,16 +150,17 @@ type RecordsServer interface {
 	// write succeeds or fails independently.
 	Write(context.Context, *RecordsWriteRequest) (*RecordsWriteResponse, error)
 	// Load returns records with their steps and signals. A worker calls it before an attempt's first
-	// step. It needs the permission to subscribe.
+	// step. It needs the permission to inspect.
 	Load(context.Context, *RecordsLoadRequest) (*RecordsLoadResponse, error)
 	// Await is a long poll that returns as soon as some of the jobs have ended. It needs the
-	// permission to publish. It also waits for a missing group, and then fails with "not_found".
+	// permission to publish or to inspect. It also waits for a missing group, and then fails with
+	// "not_found".
 	Await(context.Context, *RecordsAwaitRequest) (*RecordsAwaitResponse, error)
 	// AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
 	// stream ends when all jobs have ended or the wait is over. A message may be empty.
 	AwaitAll(*RecordsAwaitRequest, grpc.ServerStreamingServer[RecordsAwaitResponse]) error
-	// Describe returns the current state of one job. It needs the permission to publish, or with
-	// `steps` the permission to subscribe.
+	// Describe returns the current state of one job. It needs the permission to inspect. Without
+	// `steps`, the permission to publish is enough.
 	Describe(context.Context, *RecordsDescribeRequest) (*RecordsDescribeResponse, error)
 	// Signal stores a value once for all groups of an event, and ends their waits for its name. It
 	// fails with "not_found" if the event does not exist. It needs the permission to publish. Only a

@@ -9,6 +9,8 @@ from google.protobuf.message import Message
 from almanac._method import Method as _Method
 from almanac._method import StreamMethod as _StreamMethod
 
+# almanac/v1/level.proto
+
 # almanac/v1/access.proto
 
 class User(Message):
@@ -32,14 +34,19 @@ class Token(Message):
     def __init__(self, *, name: b.str | None = ..., user: b.str | None = ..., end_ms: b.int | None = ..., grants: Iterable[b.str] | None = ...) -> None: ...
 
 class WhoAmIRequest(Message):
-    def __init__(self) -> None: ...
+    checks: MutableSequence[b.str]
+    def __init__(self, *, checks: Iterable[b.str] | None = ...) -> None: ...
 
 class WhoAmIResponse(Message):
     user: b.str
     grants: MutableSequence[b.str]
     end_ms: b.int
     on: b.bool
-    def __init__(self, *, user: b.str | None = ..., grants: Iterable[b.str] | None = ..., end_ms: b.int | None = ..., on: b.bool | None = ...) -> None: ...
+    allowed: MutableSequence[b.bool]
+    actions: MutableSequence[b.str]
+    credential: b.str
+    now_ms: b.int
+    def __init__(self, *, user: b.str | None = ..., grants: Iterable[b.str] | None = ..., end_ms: b.int | None = ..., on: b.bool | None = ..., allowed: Iterable[b.bool] | None = ..., actions: Iterable[b.str] | None = ..., credential: b.str | None = ..., now_ms: b.int | None = ...) -> None: ...
 
 class LoginRequest(Message):
     user: b.str
@@ -51,6 +58,13 @@ class LoginResponse(Message):
     token: b.str
     lasts_ms: b.int
     def __init__(self, *, token: b.str | None = ..., lasts_ms: b.int | None = ...) -> None: ...
+
+class LogoutRequest(Message):
+    def __init__(self) -> None: ...
+
+class LogoutResponse(Message):
+    pending: b.str
+    def __init__(self, *, pending: b.str | None = ...) -> None: ...
 
 class AccessCheckRequest(Message):
     user: b.str
@@ -175,6 +189,7 @@ class ListTokensResponse(Message):
 class Access:
     WhoAmI: _Method[WhoAmIRequest, WhoAmIResponse]
     Login: _Method[LoginRequest, LoginResponse]
+    Logout: _Method[LogoutRequest, LogoutResponse]
     Check: _Method[AccessCheckRequest, AccessCheckResponse]
     Set: _Method[AccessSetRequest, AccessSetResponse]
     CreateUser: _Method[CreateUserRequest, CreateUserResponse]
@@ -188,8 +203,6 @@ class Access:
     CreateToken: _Method[CreateTokenRequest, CreateTokenResponse]
     DeleteToken: _Method[DeleteTokenRequest, DeleteTokenResponse]
     ListTokens: _Method[ListTokensRequest, ListTokensResponse]
-
-# almanac/v1/level.proto
 
 # almanac/v1/backups.proto
 

@@ -4,13 +4,14 @@
 
 import type { GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import { file_almanac_v1_level } from "./level_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file almanac/v1/access.proto.
  */
 export const file_almanac_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdhbG1hbmFjL3YxL2FjY2Vzcy5wcm90bxIKYWxtYW5hYy52MSJeCgRVc2VyEgwKBG5hbWUYASABKAkSDgoGZ3JhbnRzGAIgAygJEg0KBXJvbGVzGAMgAygJEhUKDXJhdGVfcmVxdWVzdHMYBCABKAQSEgoKcmF0ZV9ieXRlcxgFIAEoBCIkCgRSb2xlEgwKBG5hbWUYASABKAkSDgoGZ3JhbnRzGAIgAygJIkMKBVRva2VuEgwKBG5hbWUYASABKAkSDAoEdXNlchgCIAEoCRIOCgZlbmRfbXMYAyABKAMSDgoGZ3JhbnRzGAQgAygJIg8KDVdob0FtSVJlcXVlc3QiSgoOV2hvQW1JUmVzcG9uc2USDAoEdXNlchgBIAEoCRIOCgZncmFudHMYAiADKAkSDgoGZW5kX21zGAMgASgDEgoKAm9uGAQgASgIIkAKDExvZ2luUmVxdWVzdBIMCgR1c2VyGAEgASgJEhAKCHBhc3N3b3JkGAIgASgJEhAKCGxhc3RzX21zGAMgASgDIjAKDUxvZ2luUmVzcG9uc2USDQoFdG9rZW4YASABKAkSEAoIbGFzdHNfbXMYAiABKAMiMQoSQWNjZXNzQ2hlY2tSZXF1ZXN0EgwKBHVzZXIYASABKAkSDQoFZ3JhbnQYAiABKAkiNwoTQWNjZXNzQ2hlY2tSZXNwb25zZRIPCgdhbGxvd2VkGAEgASgIEg8KB2JlY2F1c2UYAiABKAkiHgoQQWNjZXNzU2V0UmVxdWVzdBIKCgJvbhgBIAEoCCIkChFBY2Nlc3NTZXRSZXNwb25zZRIPCgdwZW5kaW5nGAEgASgJIkUKEUNyZWF0ZVVzZXJSZXF1ZXN0Eh4KBHVzZXIYASABKAsyEC5hbG1hbmFjLnYxLlVzZXISEAoIcGFzc3dvcmQYAiABKAkiRQoSQ3JlYXRlVXNlclJlc3BvbnNlEh4KBHVzZXIYASABKAsyEC5hbG1hbmFjLnYxLlVzZXISDwoHcGVuZGluZxgCIAEoCSL2AQoQQWx0ZXJVc2VyUmVxdWVzdBIMCgRuYW1lGAEgASgJEg4KBmdyYW50cxgCIAMoCRIVCg1yZW1vdmVfZ3JhbnRzGAMgAygJEg0KBXJvbGVzGAQgAygJEhQKDHJlbW92ZV9yb2xlcxgFIAMoCRIOCgZyZXZva2UYBiABKAgSFQoIcGFzc3dvcmQYByABKAlIAIgBARIaCg1yYXRlX3JlcXVlc3RzGAggASgESAGIAQESFwoKcmF0ZV9ieXRlcxgJIAEoBEgCiAEBQgsKCV9wYXNzd29yZEIQCg5fcmF0ZV9yZXF1ZXN0c0INCgtfcmF0ZV9ieXRlcyJEChFBbHRlclVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAuYWxtYW5hYy52MS5Vc2VyEg8KB3BlbmRpbmcYAiABKAkiIQoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCSIlChJEZWxldGVVc2VyUmVzcG9uc2USDwoHcGVuZGluZxgBIAEoCSISChBMaXN0VXNlcnNSZXF1ZXN0IjQKEUxpc3RVc2Vyc1Jlc3BvbnNlEh8KBXVzZXJzGAEgAygLMhAuYWxtYW5hYy52MS5Vc2VyIjMKEUNyZWF0ZVJvbGVSZXF1ZXN0Eh4KBHJvbGUYASABKAsyEC5hbG1hbmFjLnYxLlJvbGUiRQoSQ3JlYXRlUm9sZVJlc3BvbnNlEh4KBHJvbGUYASABKAsyEC5hbG1hbmFjLnYxLlJvbGUSDwoHcGVuZGluZxgCIAEoCSJHChBBbHRlclJvbGVSZXF1ZXN0EgwKBG5hbWUYASABKAkSDgoGZ3JhbnRzGAIgAygJEhUKDXJlbW92ZV9ncmFudHMYAyADKAkiRAoRQWx0ZXJSb2xlUmVzcG9uc2USHgoEcm9sZRgBIAEoCzIQLmFsbWFuYWMudjEuUm9sZRIPCgdwZW5kaW5nGAIgASgJIiEKEURlbGV0ZVJvbGVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJQoSRGVsZXRlUm9sZVJlc3BvbnNlEg8KB3BlbmRpbmcYASABKAkiEgoQTGlzdFJvbGVzUmVxdWVzdCI0ChFMaXN0Um9sZXNSZXNwb25zZRIfCgVyb2xlcxgBIAMoCzIQLmFsbWFuYWMudjEuUm9sZSI2ChJDcmVhdGVUb2tlblJlcXVlc3QSIAoFdG9rZW4YASABKAsyES5hbG1hbmFjLnYxLlRva2VuIlgKE0NyZWF0ZVRva2VuUmVzcG9uc2USIAoFdG9rZW4YASABKAsyES5hbG1hbmFjLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCRIPCgdwZW5kaW5nGAMgASgJIiIKEkRlbGV0ZVRva2VuUmVxdWVzdBIMCgRuYW1lGAEgASgJIiYKE0RlbGV0ZVRva2VuUmVzcG9uc2USDwoHcGVuZGluZxgBIAEoCSITChFMaXN0VG9rZW5zUmVxdWVzdCI3ChJMaXN0VG9rZW5zUmVzcG9uc2USIQoGdG9rZW5zGAEgAygLMhEuYWxtYW5hYy52MS5Ub2tlbjLeCAoGQWNjZXNzEj8KBldob0FtSRIZLmFsbWFuYWMudjEuV2hvQW1JUmVxdWVzdBoaLmFsbWFuYWMudjEuV2hvQW1JUmVzcG9uc2USPAoFTG9naW4SGC5hbG1hbmFjLnYxLkxvZ2luUmVxdWVzdBoZLmFsbWFuYWMudjEuTG9naW5SZXNwb25zZRJICgVDaGVjaxIeLmFsbWFuYWMudjEuQWNjZXNzQ2hlY2tSZXF1ZXN0Gh8uYWxtYW5hYy52MS5BY2Nlc3NDaGVja1Jlc3BvbnNlEkIKA1NldBIcLmFsbWFuYWMudjEuQWNjZXNzU2V0UmVxdWVzdBodLmFsbWFuYWMudjEuQWNjZXNzU2V0UmVzcG9uc2USSwoKQ3JlYXRlVXNlchIdLmFsbWFuYWMudjEuQ3JlYXRlVXNlclJlcXVlc3QaHi5hbG1hbmFjLnYxLkNyZWF0ZVVzZXJSZXNwb25zZRJICglBbHRlclVzZXISHC5hbG1hbmFjLnYxLkFsdGVyVXNlclJlcXVlc3QaHS5hbG1hbmFjLnYxLkFsdGVyVXNlclJlc3BvbnNlEksKCkRlbGV0ZVVzZXISHS5hbG1hbmFjLnYxLkRlbGV0ZVVzZXJSZXF1ZXN0Gh4uYWxtYW5hYy52MS5EZWxldGVVc2VyUmVzcG9uc2USSAoJTGlzdFVzZXJzEhwuYWxtYW5hYy52MS5MaXN0VXNlcnNSZXF1ZXN0Gh0uYWxtYW5hYy52MS5MaXN0VXNlcnNSZXNwb25zZRJLCgpDcmVhdGVSb2xlEh0uYWxtYW5hYy52MS5DcmVhdGVSb2xlUmVxdWVzdBoeLmFsbWFuYWMudjEuQ3JlYXRlUm9sZVJlc3BvbnNlEkgKCUFsdGVyUm9sZRIcLmFsbWFuYWMudjEuQWx0ZXJSb2xlUmVxdWVzdBodLmFsbWFuYWMudjEuQWx0ZXJSb2xlUmVzcG9uc2USSwoKRGVsZXRlUm9sZRIdLmFsbWFuYWMudjEuRGVsZXRlUm9sZVJlcXVlc3QaHi5hbG1hbmFjLnYxLkRlbGV0ZVJvbGVSZXNwb25zZRJICglMaXN0Um9sZXMSHC5hbG1hbmFjLnYxLkxpc3RSb2xlc1JlcXVlc3QaHS5hbG1hbmFjLnYxLkxpc3RSb2xlc1Jlc3BvbnNlEk4KC0NyZWF0ZVRva2VuEh4uYWxtYW5hYy52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5hbG1hbmFjLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USTgoLRGVsZXRlVG9rZW4SHi5hbG1hbmFjLnYxLkRlbGV0ZVRva2VuUmVxdWVzdBofLmFsbWFuYWMudjEuRGVsZXRlVG9rZW5SZXNwb25zZRJLCgpMaXN0VG9rZW5zEh0uYWxtYW5hYy52MS5MaXN0VG9rZW5zUmVxdWVzdBoeLmFsbWFuYWMudjEuTGlzdFRva2Vuc1Jlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM");
+  fileDesc("ChdhbG1hbmFjL3YxL2FjY2Vzcy5wcm90bxIKYWxtYW5hYy52MSJeCgRVc2VyEgwKBG5hbWUYASABKAkSDgoGZ3JhbnRzGAIgAygJEg0KBXJvbGVzGAMgAygJEhUKDXJhdGVfcmVxdWVzdHMYBCABKAQSEgoKcmF0ZV9ieXRlcxgFIAEoBCIkCgRSb2xlEgwKBG5hbWUYASABKAkSDgoGZ3JhbnRzGAIgAygJIkMKBVRva2VuEgwKBG5hbWUYASABKAkSDAoEdXNlchgCIAEoCRIOCgZlbmRfbXMYAyABKAMSDgoGZ3JhbnRzGAQgAygJIicKDVdob0FtSVJlcXVlc3QSFgoGY2hlY2tzGAEgAygJQgbAtqiaAgAikAEKDldob0FtSVJlc3BvbnNlEgwKBHVzZXIYASABKAkSDgoGZ3JhbnRzGAIgAygJEg4KBmVuZF9tcxgDIAEoAxIKCgJvbhgEIAEoCBIPCgdhbGxvd2VkGAUgAygIEg8KB2FjdGlvbnMYBiADKAkSEgoKY3JlZGVudGlhbBgHIAEoCRIOCgZub3dfbXMYCCABKAMiQAoMTG9naW5SZXF1ZXN0EgwKBHVzZXIYASABKAkSEAoIcGFzc3dvcmQYAiABKAkSEAoIbGFzdHNfbXMYAyABKAMiMAoNTG9naW5SZXNwb25zZRINCgV0b2tlbhgBIAEoCRIQCghsYXN0c19tcxgCIAEoAyIPCg1Mb2dvdXRSZXF1ZXN0IiEKDkxvZ291dFJlc3BvbnNlEg8KB3BlbmRpbmcYASABKAkiMQoSQWNjZXNzQ2hlY2tSZXF1ZXN0EgwKBHVzZXIYASABKAkSDQoFZ3JhbnQYAiABKAkiNwoTQWNjZXNzQ2hlY2tSZXNwb25zZRIPCgdhbGxvd2VkGAEgASgIEg8KB2JlY2F1c2UYAiABKAkiHgoQQWNjZXNzU2V0UmVxdWVzdBIKCgJvbhgBIAEoCCIkChFBY2Nlc3NTZXRSZXNwb25zZRIPCgdwZW5kaW5nGAEgASgJIkUKEUNyZWF0ZVVzZXJSZXF1ZXN0Eh4KBHVzZXIYASABKAsyEC5hbG1hbmFjLnYxLlVzZXISEAoIcGFzc3dvcmQYAiABKAkiRQoSQ3JlYXRlVXNlclJlc3BvbnNlEh4KBHVzZXIYASABKAsyEC5hbG1hbmFjLnYxLlVzZXISDwoHcGVuZGluZxgCIAEoCSL2AQoQQWx0ZXJVc2VyUmVxdWVzdBIMCgRuYW1lGAEgASgJEg4KBmdyYW50cxgCIAMoCRIVCg1yZW1vdmVfZ3JhbnRzGAMgAygJEg0KBXJvbGVzGAQgAygJEhQKDHJlbW92ZV9yb2xlcxgFIAMoCRIOCgZyZXZva2UYBiABKAgSFQoIcGFzc3dvcmQYByABKAlIAIgBARIaCg1yYXRlX3JlcXVlc3RzGAggASgESAGIAQESFwoKcmF0ZV9ieXRlcxgJIAEoBEgCiAEBQgsKCV9wYXNzd29yZEIQCg5fcmF0ZV9yZXF1ZXN0c0INCgtfcmF0ZV9ieXRlcyJEChFBbHRlclVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAuYWxtYW5hYy52MS5Vc2VyEg8KB3BlbmRpbmcYAiABKAkiIQoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCSIlChJEZWxldGVVc2VyUmVzcG9uc2USDwoHcGVuZGluZxgBIAEoCSISChBMaXN0VXNlcnNSZXF1ZXN0IjQKEUxpc3RVc2Vyc1Jlc3BvbnNlEh8KBXVzZXJzGAEgAygLMhAuYWxtYW5hYy52MS5Vc2VyIjMKEUNyZWF0ZVJvbGVSZXF1ZXN0Eh4KBHJvbGUYASABKAsyEC5hbG1hbmFjLnYxLlJvbGUiRQoSQ3JlYXRlUm9sZVJlc3BvbnNlEh4KBHJvbGUYASABKAsyEC5hbG1hbmFjLnYxLlJvbGUSDwoHcGVuZGluZxgCIAEoCSJHChBBbHRlclJvbGVSZXF1ZXN0EgwKBG5hbWUYASABKAkSDgoGZ3JhbnRzGAIgAygJEhUKDXJlbW92ZV9ncmFudHMYAyADKAkiRAoRQWx0ZXJSb2xlUmVzcG9uc2USHgoEcm9sZRgBIAEoCzIQLmFsbWFuYWMudjEuUm9sZRIPCgdwZW5kaW5nGAIgASgJIiEKEURlbGV0ZVJvbGVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJQoSRGVsZXRlUm9sZVJlc3BvbnNlEg8KB3BlbmRpbmcYASABKAkiEgoQTGlzdFJvbGVzUmVxdWVzdCI0ChFMaXN0Um9sZXNSZXNwb25zZRIfCgVyb2xlcxgBIAMoCzIQLmFsbWFuYWMudjEuUm9sZSI2ChJDcmVhdGVUb2tlblJlcXVlc3QSIAoFdG9rZW4YASABKAsyES5hbG1hbmFjLnYxLlRva2VuIlgKE0NyZWF0ZVRva2VuUmVzcG9uc2USIAoFdG9rZW4YASABKAsyES5hbG1hbmFjLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCRIPCgdwZW5kaW5nGAMgASgJIiIKEkRlbGV0ZVRva2VuUmVxdWVzdBIMCgRuYW1lGAEgASgJIiYKE0RlbGV0ZVRva2VuUmVzcG9uc2USDwoHcGVuZGluZxgBIAEoCSITChFMaXN0VG9rZW5zUmVxdWVzdCI3ChJMaXN0VG9rZW5zUmVzcG9uc2USIQoGdG9rZW5zGAEgAygLMhEuYWxtYW5hYy52MS5Ub2tlbjKfCQoGQWNjZXNzEj8KBldob0FtSRIZLmFsbWFuYWMudjEuV2hvQW1JUmVxdWVzdBoaLmFsbWFuYWMudjEuV2hvQW1JUmVzcG9uc2USPAoFTG9naW4SGC5hbG1hbmFjLnYxLkxvZ2luUmVxdWVzdBoZLmFsbWFuYWMudjEuTG9naW5SZXNwb25zZRI/CgZMb2dvdXQSGS5hbG1hbmFjLnYxLkxvZ291dFJlcXVlc3QaGi5hbG1hbmFjLnYxLkxvZ291dFJlc3BvbnNlEkgKBUNoZWNrEh4uYWxtYW5hYy52MS5BY2Nlc3NDaGVja1JlcXVlc3QaHy5hbG1hbmFjLnYxLkFjY2Vzc0NoZWNrUmVzcG9uc2USQgoDU2V0EhwuYWxtYW5hYy52MS5BY2Nlc3NTZXRSZXF1ZXN0Gh0uYWxtYW5hYy52MS5BY2Nlc3NTZXRSZXNwb25zZRJLCgpDcmVhdGVVc2VyEh0uYWxtYW5hYy52MS5DcmVhdGVVc2VyUmVxdWVzdBoeLmFsbWFuYWMudjEuQ3JlYXRlVXNlclJlc3BvbnNlEkgKCUFsdGVyVXNlchIcLmFsbWFuYWMudjEuQWx0ZXJVc2VyUmVxdWVzdBodLmFsbWFuYWMudjEuQWx0ZXJVc2VyUmVzcG9uc2USSwoKRGVsZXRlVXNlchIdLmFsbWFuYWMudjEuRGVsZXRlVXNlclJlcXVlc3QaHi5hbG1hbmFjLnYxLkRlbGV0ZVVzZXJSZXNwb25zZRJICglMaXN0VXNlcnMSHC5hbG1hbmFjLnYxLkxpc3RVc2Vyc1JlcXVlc3QaHS5hbG1hbmFjLnYxLkxpc3RVc2Vyc1Jlc3BvbnNlEksKCkNyZWF0ZVJvbGUSHS5hbG1hbmFjLnYxLkNyZWF0ZVJvbGVSZXF1ZXN0Gh4uYWxtYW5hYy52MS5DcmVhdGVSb2xlUmVzcG9uc2USSAoJQWx0ZXJSb2xlEhwuYWxtYW5hYy52MS5BbHRlclJvbGVSZXF1ZXN0Gh0uYWxtYW5hYy52MS5BbHRlclJvbGVSZXNwb25zZRJLCgpEZWxldGVSb2xlEh0uYWxtYW5hYy52MS5EZWxldGVSb2xlUmVxdWVzdBoeLmFsbWFuYWMudjEuRGVsZXRlUm9sZVJlc3BvbnNlEkgKCUxpc3RSb2xlcxIcLmFsbWFuYWMudjEuTGlzdFJvbGVzUmVxdWVzdBodLmFsbWFuYWMudjEuTGlzdFJvbGVzUmVzcG9uc2USTgoLQ3JlYXRlVG9rZW4SHi5hbG1hbmFjLnYxLkNyZWF0ZVRva2VuUmVxdWVzdBofLmFsbWFuYWMudjEuQ3JlYXRlVG9rZW5SZXNwb25zZRJOCgtEZWxldGVUb2tlbhIeLmFsbWFuYWMudjEuRGVsZXRlVG9rZW5SZXF1ZXN0Gh8uYWxtYW5hYy52MS5EZWxldGVUb2tlblJlc3BvbnNlEksKCkxpc3RUb2tlbnMSHS5hbG1hbmFjLnYxLkxpc3RUb2tlbnNSZXF1ZXN0Gh4uYWxtYW5hYy52MS5MaXN0VG9rZW5zUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_level]);
 
 /**
  * User is an identity with permissions. The user "root" has all permissions. A call without
@@ -139,6 +140,12 @@ export const TokenSchema: GenMessage<Token> = /*@__PURE__*/
  * @generated from message almanac.v1.WhoAmIRequest
  */
 export type WhoAmIRequest = Message<"almanac.v1.WhoAmIRequest"> & {
+  /**
+   * Up to 1,000 permissions to check for the caller, in the syntax of grants.
+   *
+   * @generated from field: repeated string checks = 1;
+   */
+  checks: string[];
 };
 
 /**
@@ -181,6 +188,34 @@ export type WhoAmIResponse = Message<"almanac.v1.WhoAmIResponse"> & {
    * @generated from field: bool on = 4;
    */
   on: boolean;
+
+  /**
+   * Whether the caller has each permission in `checks`. Empty if the node is of release 0.5.0.
+   *
+   * @generated from field: repeated bool allowed = 5;
+   */
+  allowed: boolean[];
+
+  /**
+   * The actions, such as "read" or "inspect", that the caller may perform on at least one resource.
+   *
+   * @generated from field: repeated string actions = 6;
+   */
+  actions: string[];
+
+  /**
+   * How the caller has authenticated: "login", "certificate" or "token NAME". Empty if it has not.
+   *
+   * @generated from field: string credential = 7;
+   */
+  credential: string;
+
+  /**
+   * The cluster's approximate time, in milliseconds since 1970.
+   *
+   * @generated from field: int64 now_ms = 8;
+   */
+  nowMs: bigint;
 };
 
 /**
@@ -254,6 +289,43 @@ export const LoginResponseSchema: GenMessage<LoginResponse> = /*@__PURE__*/
   messageDesc(file_almanac_v1_access, 6);
 
 /**
+ * LogoutRequest ends the caller's login.
+ *
+ * @generated from message almanac.v1.LogoutRequest
+ */
+export type LogoutRequest = Message<"almanac.v1.LogoutRequest"> & {
+};
+
+/**
+ * Describes the message almanac.v1.LogoutRequest.
+ * Use `create(LogoutRequestSchema)` to create a new message.
+ */
+export const LogoutRequestSchema: GenMessage<LogoutRequest> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_access, 7);
+
+/**
+ * LogoutResponse is the response to LogoutRequest.
+ *
+ * @generated from message almanac.v1.LogoutResponse
+ */
+export type LogoutResponse = Message<"almanac.v1.LogoutResponse"> & {
+  /**
+   * Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+   * nodes have applied it.
+   *
+   * @generated from field: string pending = 1;
+   */
+  pending: string;
+};
+
+/**
+ * Describes the message almanac.v1.LogoutResponse.
+ * Use `create(LogoutResponseSchema)` to create a new message.
+ */
+export const LogoutResponseSchema: GenMessage<LogoutResponse> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_access, 8);
+
+/**
  * AccessCheckRequest names a user and the permission to check.
  *
  * @generated from message almanac.v1.AccessCheckRequest
@@ -279,7 +351,7 @@ export type AccessCheckRequest = Message<"almanac.v1.AccessCheckRequest"> & {
  * Use `create(AccessCheckRequestSchema)` to create a new message.
  */
 export const AccessCheckRequestSchema: GenMessage<AccessCheckRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 7);
+  messageDesc(file_almanac_v1_access, 9);
 
 /**
  * AccessCheckResponse is the response to AccessCheckRequest.
@@ -307,7 +379,7 @@ export type AccessCheckResponse = Message<"almanac.v1.AccessCheckResponse"> & {
  * Use `create(AccessCheckResponseSchema)` to create a new message.
  */
 export const AccessCheckResponseSchema: GenMessage<AccessCheckResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 8);
+  messageDesc(file_almanac_v1_access, 10);
 
 /**
  * AccessSetRequest enables or disables access control.
@@ -328,7 +400,7 @@ export type AccessSetRequest = Message<"almanac.v1.AccessSetRequest"> & {
  * Use `create(AccessSetRequestSchema)` to create a new message.
  */
 export const AccessSetRequestSchema: GenMessage<AccessSetRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 9);
+  messageDesc(file_almanac_v1_access, 11);
 
 /**
  * AccessSetResponse is the response to AccessSetRequest.
@@ -350,7 +422,7 @@ export type AccessSetResponse = Message<"almanac.v1.AccessSetResponse"> & {
  * Use `create(AccessSetResponseSchema)` to create a new message.
  */
 export const AccessSetResponseSchema: GenMessage<AccessSetResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 10);
+  messageDesc(file_almanac_v1_access, 12);
 
 /**
  * CreateUserRequest describes a new user.
@@ -378,7 +450,7 @@ export type CreateUserRequest = Message<"almanac.v1.CreateUserRequest"> & {
  * Use `create(CreateUserRequestSchema)` to create a new message.
  */
 export const CreateUserRequestSchema: GenMessage<CreateUserRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 11);
+  messageDesc(file_almanac_v1_access, 13);
 
 /**
  * CreateUserResponse is the response to CreateUserRequest.
@@ -407,7 +479,7 @@ export type CreateUserResponse = Message<"almanac.v1.CreateUserResponse"> & {
  * Use `create(CreateUserResponseSchema)` to create a new message.
  */
 export const CreateUserResponseSchema: GenMessage<CreateUserResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 12);
+  messageDesc(file_almanac_v1_access, 14);
 
 /**
  * AlterUserRequest changes a user.
@@ -485,7 +557,7 @@ export type AlterUserRequest = Message<"almanac.v1.AlterUserRequest"> & {
  * Use `create(AlterUserRequestSchema)` to create a new message.
  */
 export const AlterUserRequestSchema: GenMessage<AlterUserRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 13);
+  messageDesc(file_almanac_v1_access, 15);
 
 /**
  * AlterUserResponse is the response to AlterUserRequest.
@@ -514,7 +586,7 @@ export type AlterUserResponse = Message<"almanac.v1.AlterUserResponse"> & {
  * Use `create(AlterUserResponseSchema)` to create a new message.
  */
 export const AlterUserResponseSchema: GenMessage<AlterUserResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 14);
+  messageDesc(file_almanac_v1_access, 16);
 
 /**
  * DeleteUserRequest names a user.
@@ -535,7 +607,7 @@ export type DeleteUserRequest = Message<"almanac.v1.DeleteUserRequest"> & {
  * Use `create(DeleteUserRequestSchema)` to create a new message.
  */
 export const DeleteUserRequestSchema: GenMessage<DeleteUserRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 15);
+  messageDesc(file_almanac_v1_access, 17);
 
 /**
  * DeleteUserResponse is the response to DeleteUserRequest.
@@ -557,7 +629,7 @@ export type DeleteUserResponse = Message<"almanac.v1.DeleteUserResponse"> & {
  * Use `create(DeleteUserResponseSchema)` to create a new message.
  */
 export const DeleteUserResponseSchema: GenMessage<DeleteUserResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 16);
+  messageDesc(file_almanac_v1_access, 18);
 
 /**
  * ListUsersRequest asks for all users.
@@ -572,7 +644,7 @@ export type ListUsersRequest = Message<"almanac.v1.ListUsersRequest"> & {
  * Use `create(ListUsersRequestSchema)` to create a new message.
  */
 export const ListUsersRequestSchema: GenMessage<ListUsersRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 17);
+  messageDesc(file_almanac_v1_access, 19);
 
 /**
  * ListUsersResponse is the response to ListUsersRequest.
@@ -593,7 +665,7 @@ export type ListUsersResponse = Message<"almanac.v1.ListUsersResponse"> & {
  * Use `create(ListUsersResponseSchema)` to create a new message.
  */
 export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 18);
+  messageDesc(file_almanac_v1_access, 20);
 
 /**
  * CreateRoleRequest describes a new role.
@@ -614,7 +686,7 @@ export type CreateRoleRequest = Message<"almanac.v1.CreateRoleRequest"> & {
  * Use `create(CreateRoleRequestSchema)` to create a new message.
  */
 export const CreateRoleRequestSchema: GenMessage<CreateRoleRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 19);
+  messageDesc(file_almanac_v1_access, 21);
 
 /**
  * CreateRoleResponse is the response to CreateRoleRequest.
@@ -643,7 +715,7 @@ export type CreateRoleResponse = Message<"almanac.v1.CreateRoleResponse"> & {
  * Use `create(CreateRoleResponseSchema)` to create a new message.
  */
 export const CreateRoleResponseSchema: GenMessage<CreateRoleResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 20);
+  messageDesc(file_almanac_v1_access, 22);
 
 /**
  * AlterRoleRequest changes a role.
@@ -678,7 +750,7 @@ export type AlterRoleRequest = Message<"almanac.v1.AlterRoleRequest"> & {
  * Use `create(AlterRoleRequestSchema)` to create a new message.
  */
 export const AlterRoleRequestSchema: GenMessage<AlterRoleRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 21);
+  messageDesc(file_almanac_v1_access, 23);
 
 /**
  * AlterRoleResponse is the response to AlterRoleRequest.
@@ -707,7 +779,7 @@ export type AlterRoleResponse = Message<"almanac.v1.AlterRoleResponse"> & {
  * Use `create(AlterRoleResponseSchema)` to create a new message.
  */
 export const AlterRoleResponseSchema: GenMessage<AlterRoleResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 22);
+  messageDesc(file_almanac_v1_access, 24);
 
 /**
  * DeleteRoleRequest names a role.
@@ -728,7 +800,7 @@ export type DeleteRoleRequest = Message<"almanac.v1.DeleteRoleRequest"> & {
  * Use `create(DeleteRoleRequestSchema)` to create a new message.
  */
 export const DeleteRoleRequestSchema: GenMessage<DeleteRoleRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 23);
+  messageDesc(file_almanac_v1_access, 25);
 
 /**
  * DeleteRoleResponse is the response to DeleteRoleRequest.
@@ -750,7 +822,7 @@ export type DeleteRoleResponse = Message<"almanac.v1.DeleteRoleResponse"> & {
  * Use `create(DeleteRoleResponseSchema)` to create a new message.
  */
 export const DeleteRoleResponseSchema: GenMessage<DeleteRoleResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 24);
+  messageDesc(file_almanac_v1_access, 26);
 
 /**
  * ListRolesRequest asks for all roles.
@@ -765,7 +837,7 @@ export type ListRolesRequest = Message<"almanac.v1.ListRolesRequest"> & {
  * Use `create(ListRolesRequestSchema)` to create a new message.
  */
 export const ListRolesRequestSchema: GenMessage<ListRolesRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 25);
+  messageDesc(file_almanac_v1_access, 27);
 
 /**
  * ListRolesResponse is the response to ListRolesRequest.
@@ -786,7 +858,7 @@ export type ListRolesResponse = Message<"almanac.v1.ListRolesResponse"> & {
  * Use `create(ListRolesResponseSchema)` to create a new message.
  */
 export const ListRolesResponseSchema: GenMessage<ListRolesResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 26);
+  messageDesc(file_almanac_v1_access, 28);
 
 /**
  * CreateTokenRequest describes a new token.
@@ -807,7 +879,7 @@ export type CreateTokenRequest = Message<"almanac.v1.CreateTokenRequest"> & {
  * Use `create(CreateTokenRequestSchema)` to create a new message.
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 27);
+  messageDesc(file_almanac_v1_access, 29);
 
 /**
  * CreateTokenResponse is the response to CreateTokenRequest.
@@ -844,7 +916,7 @@ export type CreateTokenResponse = Message<"almanac.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 28);
+  messageDesc(file_almanac_v1_access, 30);
 
 /**
  * DeleteTokenRequest names a token.
@@ -865,7 +937,7 @@ export type DeleteTokenRequest = Message<"almanac.v1.DeleteTokenRequest"> & {
  * Use `create(DeleteTokenRequestSchema)` to create a new message.
  */
 export const DeleteTokenRequestSchema: GenMessage<DeleteTokenRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 29);
+  messageDesc(file_almanac_v1_access, 31);
 
 /**
  * DeleteTokenResponse is the response to DeleteTokenRequest.
@@ -887,7 +959,7 @@ export type DeleteTokenResponse = Message<"almanac.v1.DeleteTokenResponse"> & {
  * Use `create(DeleteTokenResponseSchema)` to create a new message.
  */
 export const DeleteTokenResponseSchema: GenMessage<DeleteTokenResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 30);
+  messageDesc(file_almanac_v1_access, 32);
 
 /**
  * ListTokensRequest asks for all tokens.
@@ -902,7 +974,7 @@ export type ListTokensRequest = Message<"almanac.v1.ListTokensRequest"> & {
  * Use `create(ListTokensRequestSchema)` to create a new message.
  */
 export const ListTokensRequestSchema: GenMessage<ListTokensRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 31);
+  messageDesc(file_almanac_v1_access, 33);
 
 /**
  * ListTokensResponse is the response to ListTokensRequest.
@@ -923,15 +995,15 @@ export type ListTokensResponse = Message<"almanac.v1.ListTokensResponse"> & {
  * Use `create(ListTokensResponseSchema)` to create a new message.
  */
 export const ListTokensResponseSchema: GenMessage<ListTokensResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_access, 32);
+  messageDesc(file_almanac_v1_access, 34);
 
 /**
  * Access manages authentication and role-based access control (RBAC). Until access control is
  * enabled, every request is permitted.
  *
  * A grant is a permission written as text. Examples are `read:shop/orders/*`, `write:shop/[a,m)`,
- * `publish:mail-*`, `manage:shop/*`, `view` and `admin`. A user has its own grants and the grants
- * of its roles.
+ * `publish:mail-*`, `inspect:mail`, `manage:shop/*`, `view` and `admin`. A user has its own grants
+ * and the grants of its roles.
  *
  * @generated from service almanac.v1.Access
  */
@@ -956,6 +1028,17 @@ export const Access: GenService<{
     methodKind: "unary";
     input: typeof LoginRequestSchema;
     output: typeof LoginResponseSchema;
+  },
+  /**
+   * Logout revokes the login token with which it is called, on all nodes. The user's other logins
+   * and API tokens stay valid. It needs feature level 10.
+   *
+   * @generated from rpc almanac.v1.Access.Logout
+   */
+  logout: {
+    methodKind: "unary";
+    input: typeof LogoutRequestSchema;
+    output: typeof LogoutResponseSchema;
   },
   /**
    * Check reports whether a user has a permission, and explains the decision.

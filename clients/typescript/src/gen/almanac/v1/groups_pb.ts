@@ -45,7 +45,8 @@ export type Group = Message<"almanac.v1.Group"> & {
   policy?: GroupPolicy | undefined;
 
   /**
-   * The URL to which the cluster pushes the group's events; empty for an ordinary group.
+   * The URL to which the cluster pushes the group's events; empty for an ordinary group. A caller
+   * who may not subscribe gets only its scheme and host, followed by "/...".
    *
    * @generated from field: string push_url = 4;
    */

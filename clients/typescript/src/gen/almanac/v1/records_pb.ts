@@ -1373,7 +1373,7 @@ export const Records: GenService<{
   },
   /**
    * Load returns records with their steps and signals. A worker calls it before an attempt's first
-   * step. It needs the permission to subscribe.
+   * step. It needs the permission to inspect.
    *
    * @generated from rpc almanac.v1.Records.Load
    */
@@ -1384,7 +1384,8 @@ export const Records: GenService<{
   },
   /**
    * Await is a long poll that returns as soon as some of the jobs have ended. It needs the
-   * permission to publish. It also waits for a missing group, and then fails with "not_found".
+   * permission to publish or to inspect. It also waits for a missing group, and then fails with
+   * "not_found".
    *
    * @generated from rpc almanac.v1.Records.Await
    */
@@ -1405,8 +1406,8 @@ export const Records: GenService<{
     output: typeof RecordsAwaitResponseSchema;
   },
   /**
-   * Describe returns the current state of one job. It needs the permission to publish, or with
-   * `steps` the permission to subscribe.
+   * Describe returns the current state of one job. It needs the permission to inspect. Without
+   * `steps`, the permission to publish is enough.
    *
    * @generated from rpc almanac.v1.Records.Describe
    */
