@@ -25,6 +25,8 @@ A grant is a permission. These examples show the forms that GRANT can take:
   publish:mail-*         publish to all topics whose names start with "mail-"
   subscribe:mail         subscribe to the topic "mail"
   subscribe:mail-*       subscribe to all topics whose names start with "mail-"
+  inspect:mail           read the jobs, events, groups and schedules of "mail", and change
+                         nothing; "subscribe:" includes it, and a prefix works here too
   manage:shop/*          create, change and delete the keyspace "shop"
   manage:mail            create, change and delete the topic "mail"
   view                   view the state of the cluster

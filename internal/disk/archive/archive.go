@@ -26,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
@@ -40,6 +41,16 @@ const Format = 6
 func (m *Manifest) format() int {
 	for _, o := range m.Owners {
 		if _, marks := catalogue.Unmark(o.Record); marks >= catalogue.Format6Marks {
+			return Format
+		}
+	}
+	for _, record := range m.Users {
+		if u, err := catalogue.UserTable.Decode(record); err == nil && rbac.HasInspect(u.Grants) {
+			return Format
+		}
+	}
+	for _, record := range m.Roles {
+		if r, err := catalogue.RoleTable.Decode(record); err == nil && rbac.HasInspect(r.Grants) {
 			return Format
 		}
 	}

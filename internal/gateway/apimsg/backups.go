@@ -15,7 +15,7 @@ import (
 // BackupSnapshot describes the snapshot of a backup, which omits the owners in the spans `without`.
 //
 // The result includes deleted users, so that their certificates stay revoked after a restore. It
-// omits tokens and the secrets that sign login tokens.
+// omits tokens, logins and the secrets that sign login tokens.
 func BackupSnapshot(
 	cluster base.ClusterID, m *backups.Snapshot, owners []backups.Owner, access *rbac.Snapshot, without []base.Span,
 ) *almanacv1.BackupsBeginResponse {
@@ -24,7 +24,9 @@ func BackupSnapshot(
 	}
 	for _, users := range [...]map[string]*rbac.User{access.Users, access.DeletedUsers} {
 		for _, name := range slices.Sorted(maps.Keys(users)) {
-			resp.Users = append(resp.Users, catalogue.UserTable.Encode(users[name]))
+			u := *users[name]
+			u.LoggedOut = nil
+			resp.Users = append(resp.Users, catalogue.UserTable.Encode(&u))
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(access.Roles)) {

@@ -19,11 +19,11 @@ var Methods = auth.Methods{
 		Rule: onTopic(rbac.Subscribe), Metering: auth.Paced, Stream: admission.PacedStream,
 	},
 	cronosdb.EventService_Replay_FullMethodName: {
-		Rule: onOptionalTopic(rbac.Subscribe), Metering: auth.Counted, Stream: admission.PacedStream,
+		Rule: onOptionalTopic(rbac.Inspect), Metering: auth.Counted, Stream: admission.PacedStream,
 	},
-	cronosdb.EventService_GetEventState_FullMethodName:   auth.Metered(referenceRule),
-	cronosdb.EventService_CancelEvent_FullMethodName:     auth.Metered(referenceRule),
-	cronosdb.EventService_RescheduleEvent_FullMethodName: auth.Metered(referenceRule),
+	cronosdb.EventService_GetEventState_FullMethodName:   auth.Metered(onReference(rbac.Track)),
+	cronosdb.EventService_CancelEvent_FullMethodName:     auth.Metered(onReference(rbac.Publish)),
+	cronosdb.EventService_RescheduleEvent_FullMethodName: auth.Metered(onReference(rbac.Publish)),
 	// The handler authorizes each ack.
 	cronosdb.EventService_Ack_FullMethodName: auth.Unmetered(auth.Authenticated),
 
@@ -36,9 +36,10 @@ var Methods = auth.Methods{
 	cronosdb.PartitionService_SplitPartition_FullMethodName:     auth.Unmetered(viewing),
 
 	cronosdb.ConsumerGroupService_CreateConsumerGroup_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
-	// Without a topic, these calls search the topics to which the caller may subscribe.
+	// Without a topic, these calls search the topics that the caller may inspect. A rebalance
+	// changes nothing, and only checks that the group exists.
 	cronosdb.ConsumerGroupService_ListConsumerGroups_FullMethodName: auth.Unmetered(
-		onOptionalTopic(rbac.Subscribe)),
+		onOptionalTopic(rbac.Inspect)),
 	cronosdb.ConsumerGroupService_GetConsumerGroup_FullMethodName:       auth.Unmetered(auth.Authenticated),
 	cronosdb.ConsumerGroupService_RebalanceConsumerGroup_FullMethodName: auth.Unmetered(auth.Authenticated),
 }
@@ -47,8 +48,10 @@ func publishRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	return onOptionalTopic(rbac.Publish)(ctx, request.(*cronosdb.PublishRequest).GetEvent())
 }
 
-func referenceRule(ctx context.Context, request any) ([]rbac.Grant, error) {
-	return onOptionalTopic(rbac.Publish)(ctx, request.(referenceRequest).GetReference())
+func onReference(a rbac.Action) auth.Rule {
+	return func(ctx context.Context, request any) ([]rbac.Grant, error) {
+		return onOptionalTopic(a)(ctx, request.(referenceRequest).GetReference())
+	}
 }
 
 type referenceRequest interface {

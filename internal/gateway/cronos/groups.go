@@ -41,12 +41,12 @@ func (s *groupServer) CreateConsumerGroup(
 	return &cronosdb.CreateConsumerGroupResponse{Success: true}, s.Status(ctx, err)
 }
 
-// subscribableTopics returns the names of the topics to which the caller may subscribe. If there
-// are none, the caller needs `view` to learn that.
-func (s *groupServer) subscribableTopics(ctx context.Context) (names []string, err error) {
+// inspectableTopics returns the names of the topics that the caller may inspect. If there are
+// none, the caller needs `view` to learn that.
+func (s *groupServer) inspectableTopics(ctx context.Context) (names []string, err error) {
 	topics, err := s.events.Topics(ctx)
 	for i := range topics {
-		if s.opts.Authorizer.May(ctx, rbac.OnTopic(rbac.Subscribe, topics[i].Name)) {
+		if s.opts.Authorizer.May(ctx, rbac.OnTopic(rbac.Inspect, topics[i].Name)) {
 			names = append(names, topics[i].Name)
 		}
 	}
@@ -64,7 +64,7 @@ func (s *groupServer) find(
 ) (found []*cronosdb.ConsumerGroupMetadata, err error) {
 	topics := []string{topic}
 	if topic == "" {
-		topics, err = s.subscribableTopics(ctx)
+		topics, err = s.inspectableTopics(ctx)
 	} else {
 		err = catalogue.CheckName("topic", topic)
 	}
@@ -137,7 +137,7 @@ func (s *groupServer) findGroup(ctx context.Context, name string) (*cronosdb.Con
 		return nil, err
 	}
 	if len(found) == 0 {
-		return nil, fault.New(fault.NotFound, "no topic to which the caller may subscribe has a group %q", name)
+		return nil, fault.New(fault.NotFound, "no topic that the caller may inspect has a group %q", name)
 	}
 	return found[0], nil
 }

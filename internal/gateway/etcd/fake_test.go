@@ -196,7 +196,7 @@ func (f *fakeAccess) LogInForAnHour(ctx context.Context, user, password string) 
 	if u := b.Users[user]; u == nil || bcrypt.CompareHashAndPassword(u.Password, []byte(password)) != nil {
 		return "", fault.New(fault.Unauthenticated, "wrong")
 	}
-	return auth.Sign(b, user, 1000, time.Hour)
+	return auth.Sign(b, user, "id", 1000, time.Hour)
 }
 
 // fakeNode is node 3 of three.

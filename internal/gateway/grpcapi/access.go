@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -22,6 +23,7 @@ import (
 type accounts struct {
 	catalogue  Catalogue
 	node       Node
+	upgrades   Upgrades
 	authorizer *auth.Authorizer
 	passwords  *passwords
 	now        func() time.Time
@@ -35,17 +37,43 @@ type accessServer struct {
 }
 
 // WhoAmI implements almanacv1.AccessServer.
-func (s *accessServer) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*almanacv1.WhoAmIResponse, error) {
+func (s *accessServer) WhoAmI(ctx context.Context, r *almanacv1.WhoAmIRequest) (*almanacv1.WhoAmIResponse, error) {
+	if len(r.Checks) > rbac.MaxGrants {
+		return nil, s.status(fault.New(fault.TooLarge, "%d checks in one request exceed the limit of %d",
+			len(r.Checks), rbac.MaxGrants).WithRemedy("use several requests"))
+	}
 	c, err := s.authorizer.Authenticate(ctx)
+	// While access control is disabled, the calls to check would ignore invalid credentials too.
+	if err != nil && len(r.Checks) > 0 && s.authorizer.Open() {
+		c, err = &rbac.Caller{User: rbac.Anonymous, Permissions: rbac.NewPermissions()}, nil
+	}
 	if err != nil {
 		return nil, s.status(err)
 	}
-	resp := &almanacv1.WhoAmIResponse{User: c.User, EndMs: c.ExpiresMS, On: !s.authorizer.Open()}
+	resp := &almanacv1.WhoAmIResponse{
+		User: c.User, EndMs: c.ExpiresMS, On: !s.authorizer.Open(), Credential: c.Credential, NowMs: s.nowMS(),
+	}
 	if c.User != rbac.Root || c.Restriction != nil {
 		resp.Grants = grantStrings(c.Grants())
 	}
+	if !resp.On {
+		c = &rbac.Caller{Permissions: rbac.AllPermissions()}
+	}
+	for _, a := range c.Actions() {
+		resp.Actions = append(resp.Actions, a.String())
+	}
+	for _, text := range r.Checks {
+		need, err := rbac.Parse(text)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		resp.Allowed = append(resp.Allowed, c.May(need) == nil)
+	}
 	return resp, nil
 }
+
+// nowMS returns the cluster's time, or this node's until it has learned that.
+func (s *accounts) nowMS() int64 { return cmp.Or(s.node.OracleTime(), s.now().UnixMilli()) }
 
 // Check implements almanacv1.AccessServer.
 func (s *accessServer) Check(
@@ -91,12 +119,24 @@ func (s *accounts) Access(ctx context.Context) (*rbac.Snapshot, error) {
 func (s *accounts) ChangeAccess(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (pending string, err error) {
+	return s.commit(ctx, func(snapshot *rbac.Snapshot, to *wire.ChangeAccess) error {
+		if err := f(snapshot, to); err != nil {
+			return err
+		}
+		return s.checkChange(ctx, snapshot, to)
+	})
+}
+
+// commit is ChangeAccess without checkChange.
+func (s *accounts) commit(
+	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
+) (pending string, err error) {
 	for {
 		snapshot, err := s.catalogue.Access(ctx)
 		if err != nil {
 			return "", err
 		}
-		snapshot.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
+		snapshot.AsOfMS = s.nowMS()
 		to := &wire.ChangeAccess{Rules: snapshot.Rules}
 		to.Rules.Changes++
 		// The first change to the access control records also creates the secret that signs login
@@ -104,11 +144,7 @@ func (s *accounts) ChangeAccess(
 		if len(to.Rules.Secrets) == 0 {
 			to.Rules.Secrets = []rbac.Secret{newSecret(snapshot.AsOfMS)}
 		}
-		err = f(snapshot, to)
-		if err == nil {
-			err = s.checkLockout(ctx, snapshot, to)
-		}
-		if err != nil {
+		if err := f(snapshot, to); err != nil {
 			return "", err
 		}
 		reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{ChangeAccess: to})
@@ -120,6 +156,27 @@ func (s *accounts) ChangeAccess(
 		}
 		return reply.Pending, nil
 	}
+}
+
+// checkChange rejects an administrator's change that would lock the caller out, or that nodes of
+// the last release could not decode.
+func (s *accounts) checkChange(ctx context.Context, snapshot *rbac.Snapshot, to *wire.ChangeAccess) error {
+	written, err := to.ApplyTo(rbac.NewSnapshot(to.Rules, nil, nil, nil))
+	if err == nil && written.HasInspect() {
+		err = s.requireLevel(ctx, rbac.InspectLevel, "the grant `inspect`")
+	}
+	if err != nil {
+		return err
+	}
+	return s.checkLockout(ctx, snapshot, to)
+}
+
+func (s *accounts) requireLevel(ctx context.Context, needed uint32, feature string) error {
+	level, err := s.upgrades.Level(ctx, needed)
+	if err == nil && level < needed {
+		return command.NotEnabled(feature)
+	}
+	return err
 }
 
 // checkLockout prevents administrators from permanently locking themselves out. It rejects a change

@@ -48,6 +48,13 @@ type deadLetterRequest interface {
 	GetSelect() *almanacv1.DeadLetterSelection
 }
 
+// onDeadLetters is like onTopic for requests that select dead letters.
+func onDeadLetters(a rbac.Action) auth.Rule {
+	return auth.Needs(func(r deadLetterRequest) ([]rbac.Grant, error) {
+		return []rbac.Grant{rbac.OnTopic(a, r.GetSelect().GetTopic())}, nil
+	})
+}
+
 // spaceName returns name, or the name of the default keyspace if name is empty.
 func spaceName(name string) string {
 	if name == "" {
@@ -152,6 +159,14 @@ func subscribeGrants(r *almanacv1.SubscribeRequest) ([]rbac.Grant, error) {
 	return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
 }
 
+// replayGrants treats a replay to a group as a change, because it runs the group's jobs again.
+func replayGrants(r *almanacv1.EventsReplayRequest) ([]rbac.Grant, error) {
+	if r.GetGroup() != "" {
+		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetTopic())}, nil
+	}
+	return []rbac.Grant{rbac.OnTopic(rbac.Inspect, r.GetTopic())}, nil
+}
+
 // changeJobsGrants also requires the permission of Events.Cancel for a cancel, which affects all
 // groups.
 func changeJobsGrants(r *almanacv1.JobsChangeRequest) ([]rbac.Grant, error) {
@@ -181,11 +196,8 @@ func keyspaceRule(name string, setsQuota bool) ([]rbac.Grant, error) {
 }
 
 var (
-	needsAdmin     = auth.Always(rbac.OnCluster(rbac.Admin))
-	needsView      = auth.Always(rbac.OnCluster(rbac.View))
-	deadLetterRule = auth.Needs(func(r deadLetterRequest) ([]rbac.Grant, error) {
-		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetSelect().GetTopic())}, nil
-	})
+	needsAdmin = auth.Always(rbac.OnCluster(rbac.Admin))
+	needsView  = auth.Always(rbac.OnCluster(rbac.View))
 )
 
 // rangesGrants requires read for a lookup by key, because a bisection of such lookups reveals the

@@ -56,7 +56,7 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 	if err := add(snapshot, to); err != nil {
 		return err
 	}
-	return s.accounts.checkLockout(ctx, snapshot, to)
+	return s.accounts.checkChange(ctx, snapshot, to)
 }
 
 // restoreUsers adds the users of a backup to a ChangeAccess request. It never changes the user
@@ -88,9 +88,11 @@ func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) er
 	return nil
 }
 
-// sameUser reports whether two user records are equal, ignoring their incarnations and when their
-// credentials were last revoked.
+// sameUser reports whether two user records are equal, ignoring their incarnations and which of
+// their credentials were revoked.
 func sameUser(a, b rbac.User) bool {
-	b.Since, b.SinceMS, b.Incarnation = a.Since, a.SinceMS, a.Incarnation
+	b.Since, b.SinceMS = a.Since, a.SinceMS
+	b.Incarnation = a.Incarnation
+	b.LoggedOut = a.LoggedOut
 	return bytes.Equal(catalogue.UserTable.Encode(&a), catalogue.UserTable.Encode(&b))
 }

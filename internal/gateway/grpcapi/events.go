@@ -139,8 +139,8 @@ func (s *eventsServer) ListTopics(
 		return nil, s.status(err)
 	}
 	all = filterAuthorized(ctx, s.authorizer, all, func(t *catalogue.Topic) rbac.Grant {
-		if r.WithGroup != "" { // Only a subscriber may learn the names of a topic's groups.
-			return rbac.OnTopic(rbac.Subscribe, t.Name)
+		if r.WithGroup != "" { // Seeing a topic does not include the names of its groups.
+			return rbac.OnTopic(rbac.Inspect, t.Name)
 		}
 		return rbac.OnTopic(rbac.See, t.Name)
 	})

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -19,10 +20,11 @@ import (
 type groupsServer struct {
 	almanacv1.UnsafeGroupsServer
 	*errorEncoder
-	groups    Groups
-	pusher    Pusher
-	catalogue Catalogue
-	node      Node
+	groups     Groups
+	pusher     Pusher
+	catalogue  Catalogue
+	node       Node
+	authorizer *auth.Authorizer
 }
 
 // Create implements almanacv1.GroupsServer.
@@ -83,7 +85,7 @@ func (s *groupsServer) List(
 	groups, total := paginate(r, all, func(g *catalogue.Group) string { return g.Name })
 	resp := &almanacv1.GroupsListResponse{Total: total}
 	for i := range groups {
-		resp.Groups = append(resp.Groups, s.groupMessage(&groups[i]))
+		resp.Groups = append(resp.Groups, s.visibleGroup(ctx, r.Topic, &groups[i]))
 	}
 	return resp, s.status(err)
 }
@@ -96,7 +98,7 @@ func (s *groupsServer) Describe(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	resp := &almanacv1.GroupsDescribeResponse{Group: s.groupMessage(&group)}
+	resp := &almanacv1.GroupsDescribeResponse{Group: s.visibleGroup(ctx, r.Topic, &group)}
 	if group.Push.URL != "" {
 		sender, err := s.pusher.Status(ctx, &group)
 		if err != nil {

@@ -162,6 +162,7 @@ func New(o Options) *Server {
 	s := &Server{errorEncoder: errs, limits: &o.Limits, stop: stop}
 	s.accounts = &accounts{
 		catalogue: o.Catalogue, node: o.Node, authorizer: o.Authorizer, passwords: newPasswords(), now: o.Now,
+		upgrades: o.Upgrades,
 	}
 	s.transactions = &transactionsServer{
 		authorizer:   o.Authorizer,
@@ -226,6 +227,7 @@ func New(o Options) *Server {
 	}
 	s.groups = &groupsServer{
 		errorEncoder: errs, groups: o.Groups, pusher: o.Pusher, catalogue: o.Catalogue, node: o.Node,
+		authorizer: o.Authorizer,
 	}
 	s.deadLetters = &deadLettersServer{
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,

@@ -30,6 +30,9 @@ const (
 	// second rotation.
 	secretRotationInterval = 24 * time.Hour
 
+	// loginIDLength gives 60 random bits, which tell apart a user's logins of the same second.
+	loginIDLength = 12
+
 	// renewTimeout limits how long a login waits for the placement service to store a new signing
 	// secret. If a node is down, the placement service can take up to a minute to respond.
 	renewTimeout = 1500 * time.Millisecond
@@ -222,14 +225,14 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 	if err := s.passwords.check(ctx, snapshot.Users[user], by, password, s.now()); err != nil {
 		return "", err
 	}
-	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
+	now := s.nowMS()
 	// Sign the token using the same user record that the password was checked against. If the
 	// password has been changed since that check, the token must be invalid too.
 	checked := *snapshot
 	if checked.Rules.Secrets, err = s.loginSecrets(ctx, snapshot.Rules, now); err != nil {
 		return "", err
 	}
-	return auth.Sign(&checked, user, now, lifetime)
+	return auth.Sign(&checked, user, rand.Text()[:loginIDLength], now, lifetime)
 }
 
 // loginRecords returns the access control records that a login's password is checked against.

@@ -8,7 +8,8 @@ import (
 )
 
 // Methods describes each method of the API. Calls on keys and events are metered; KV.Stream meters
-// each of its calls itself.
+// each of its calls itself. A call that only reads a topic needs rbac.Inspect. A dry run needs the
+// same grants as its change, so that it fails where the change would.
 var Methods = auth.Methods{
 	almanacv1.KV_Get_FullMethodName:     auth.Metered(auth.Needs(getGrants)),
 	almanacv1.KV_History_FullMethodName: auth.Metered(auth.Needs(historyGrants)),
@@ -43,10 +44,10 @@ var Methods = auth.Methods{
 	almanacv1.Events_Cancel_FullMethodName:           auth.Metered(onTopic(rbac.Publish)),
 	almanacv1.Events_CancelWhere_FullMethodName:      auth.Metered(onTopic(rbac.Publish)),
 	almanacv1.Events_Reschedule_FullMethodName:       auth.Metered(onTopic(rbac.Publish)),
-	almanacv1.Events_Get_FullMethodName:              auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Events_List_FullMethodName:             auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Events_Count_FullMethodName:            auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Events_Replay_FullMethodName:           auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Events_Get_FullMethodName:              auth.Metered(onTopic(rbac.Inspect)),
+	almanacv1.Events_List_FullMethodName:             auth.Metered(onTopic(rbac.Inspect)),
+	almanacv1.Events_Count_FullMethodName:            auth.Metered(onTopic(rbac.Inspect)),
+	almanacv1.Events_Replay_FullMethodName:           auth.Metered(auth.Needs(replayGrants)),
 	almanacv1.Events_Receive_FullMethodName:          auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Events_UpdateDeliveries_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
 	// The handler authorizes each group, so that a missing permission does not stop the others.
@@ -57,11 +58,11 @@ var Methods = auth.Methods{
 
 	almanacv1.Groups_Create_FullMethodName:   auth.Recorded(groupRule, "topic", "group", "push.url"),
 	almanacv1.Groups_Alter_FullMethodName:    auth.Recorded(groupRule, "topic", "group", "push.url"),
-	almanacv1.Groups_List_FullMethodName:     auth.Unmetered(onTopic(rbac.Subscribe)),
-	almanacv1.Groups_Describe_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
+	almanacv1.Groups_List_FullMethodName:     auth.Unmetered(onTopic(rbac.Inspect)),
+	almanacv1.Groups_Describe_FullMethodName: auth.Unmetered(onTopic(rbac.Inspect)),
 	almanacv1.Groups_Reset_FullMethodName:    auth.Unmetered(onTopic(rbac.Subscribe)),
 	almanacv1.Groups_Delete_FullMethodName:   auth.Unmetered(onTopic(rbac.Subscribe)),
-	almanacv1.Groups_LastHour_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
+	almanacv1.Groups_LastHour_FullMethodName: auth.Unmetered(onTopic(rbac.Inspect)),
 
 	// Runs bypass the topic's limits, so the permission to publish is not enough to change a
 	// schedule.
@@ -71,18 +72,18 @@ var Methods = auth.Methods{
 	almanacv1.Schedules_SetPaused_FullMethodName: auth.Recorded(onTopic(rbac.Manage),
 		"topic", "name", "paused"),
 	almanacv1.Schedules_Delete_FullMethodName: auth.Recorded(onTopic(rbac.Manage), "topic", "name"),
-	almanacv1.Schedules_Get_FullMethodName:    auth.Unmetered(onTopic(rbac.Subscribe)),
-	almanacv1.Schedules_List_FullMethodName:   auth.Unmetered(onTopic(rbac.Subscribe)),
+	almanacv1.Schedules_Get_FullMethodName:    auth.Unmetered(onTopic(rbac.Inspect)),
+	almanacv1.Schedules_List_FullMethodName:   auth.Unmetered(onTopic(rbac.Inspect)),
 
-	almanacv1.DeadLetters_List_FullMethodName:    auth.Metered(deadLetterRule),
-	almanacv1.DeadLetters_Get_FullMethodName:     auth.Metered(deadLetterRule),
-	almanacv1.DeadLetters_Redrive_FullMethodName: auth.Unmetered(deadLetterRule),
-	almanacv1.DeadLetters_Purge_FullMethodName:   auth.Unmetered(deadLetterRule),
+	almanacv1.DeadLetters_List_FullMethodName:    auth.Metered(onDeadLetters(rbac.Inspect)),
+	almanacv1.DeadLetters_Get_FullMethodName:     auth.Metered(onDeadLetters(rbac.Inspect)),
+	almanacv1.DeadLetters_Redrive_FullMethodName: auth.Unmetered(onDeadLetters(rbac.Subscribe)),
+	almanacv1.DeadLetters_Purge_FullMethodName:   auth.Unmetered(onDeadLetters(rbac.Subscribe)),
 
-	almanacv1.Jobs_List_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Jobs_Count_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_List_FullMethodName:  auth.Metered(onTopic(rbac.Inspect)),
+	almanacv1.Jobs_Count_FullMethodName: auth.Metered(onTopic(rbac.Inspect)),
 	almanacv1.Jobs_Retry_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Jobs_Stats_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_Stats_FullMethodName: auth.Metered(onTopic(rbac.Inspect)),
 	// A rewind destroys a part of a history, so the audit log must show who asked for it.
 	almanacv1.Jobs_Change_FullMethodName: {
 		Rule: auth.Needs(changeJobsGrants), Metering: auth.Counted, AuditIf: hasRewound,
@@ -97,12 +98,12 @@ var Methods = auth.Methods{
 	},
 
 	almanacv1.Records_Write_FullMethodName:    auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Records_Load_FullMethodName:     auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Records_Await_FullMethodName:    auth.Metered(onTopic(rbac.Publish)),
+	almanacv1.Records_Load_FullMethodName:     auth.Metered(onTopic(rbac.Inspect)),
+	almanacv1.Records_Await_FullMethodName:    auth.Metered(onTopic(rbac.Track)),
 	almanacv1.Records_Describe_FullMethodName: auth.Metered(auth.Needs(describeRecordGrants)),
 	almanacv1.Records_Signal_FullMethodName:   auth.Metered(onTopic(rbac.Publish)),
 	almanacv1.Records_AwaitAll_FullMethodName: {
-		Rule: onTopic(rbac.Publish), Metering: auth.Counted, Stream: admission.PollStream,
+		Rule: onTopic(rbac.Track), Metering: auth.Counted, Stream: admission.PollStream,
 	},
 
 	almanacv1.Keyspaces_Create_FullMethodName: auth.Recorded(auth.Needs(createKeyspaceGrants),
@@ -156,6 +157,7 @@ var Methods = auth.Methods{
 
 	almanacv1.Access_WhoAmI_FullMethodName: auth.Unmetered(auth.Always()),
 	almanacv1.Access_Login_FullMethodName:  auth.Unmetered(auth.Public),
+	almanacv1.Access_Logout_FullMethodName: auth.Unmetered(auth.Authenticated),
 	almanacv1.Access_Check_FullMethodName:  auth.Recorded(needsAdmin, "user", "grant"),
 	almanacv1.Access_Set_FullMethodName:    auth.Recorded(needsAdmin, "on"),
 	almanacv1.Access_CreateUser_FullMethodName: auth.Recorded(needsAdmin,

@@ -1,6 +1,9 @@
 package grpcapi
 
 import (
+	"context"
+	"net/url"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/push"
@@ -24,6 +27,20 @@ var groupRule = auth.Needs(func(r pushRequest) ([]rbac.Grant, error) {
 	}
 	return grants, nil
 })
+
+// visibleGroup describes a group for a caller who may inspect its topic. The path or the query of a
+// push URL is often all that a sender needs to know, so only subscribers see them.
+func (s *groupsServer) visibleGroup(ctx context.Context, topic string, g *catalogue.Group) *almanacv1.Group {
+	m := s.groupMessage(g)
+	if m.PushUrl == "" || s.authorizer.May(ctx, rbac.OnTopic(rbac.Subscribe, topic)) {
+		return m
+	}
+	m.PushUrl = "..."
+	if u, err := url.Parse(g.Push.URL); err == nil {
+		m.PushUrl = u.Scheme + "://" + u.Host + "/..."
+	}
+	return m
+}
 
 // setPush validates the fields that are set in m, and copies them to p.
 func (s *groupsServer) setPush(p *catalogue.Push, m *almanacv1.PushSettings) error {

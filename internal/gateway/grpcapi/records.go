@@ -80,9 +80,9 @@ func (s *recordsServer) Describe(
 // describeRecordGrants keeps the steps of a job from those who may only start it.
 func describeRecordGrants(r *almanacv1.RecordsDescribeRequest) ([]rbac.Grant, error) {
 	if r.GetSteps() {
-		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetTopic())}, nil
+		return []rbac.Grant{rbac.OnTopic(rbac.Inspect, r.GetTopic())}, nil
 	}
-	return []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}, nil
+	return []rbac.Grant{rbac.OnTopic(rbac.Track, r.GetTopic())}, nil
 }
 
 // Await implements almanacv1.RecordsServer.
@@ -94,7 +94,7 @@ func (s *recordsServer) Await(
 		return nil, s.status(err)
 	}
 	ctx, done := s.deliveries.authorizer.Watch(ctx, almanacv1.Records_Await_FullMethodName,
-		rbac.OnTopic(rbac.Publish, r.Topic))
+		rbac.OnTopic(rbac.Track, r.Topic))
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.deliveries.stopping, cancel)()

@@ -42,10 +42,11 @@ func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac
 	if !Audited(needs) {
 		return nil
 	}
-	return g.beginAudit(ctx, method)
+	return g.BeginAuditAlways(ctx, method)
 }
 
-func (g *Authorizer) beginAudit(ctx context.Context, method string) *AuditedCall {
+// BeginAuditAlways is like BeginAudit, for a call that is audited whatever permissions it needs.
+func (g *Authorizer) BeginAuditAlways(ctx context.Context, method string) *AuditedCall {
 	if g.opts.Audit == nil {
 		return nil
 	}

@@ -94,7 +94,7 @@ func TestSignUsesPreviousSecretUntilNodesKnowTheNewOne(t *testing.T) {
 	renewed.Rules.Secrets = []rbac.Secret{{MadeMS: w.ms, Key: [32]byte{2}}, lagging.Rules.Secrets[0]}
 	w.Install(lagging, w.mono)
 	for after, want := range map[time.Duration]fault.Kind{0: 0, secretDelay: fault.Unauthenticated} {
-		token, err := Sign(renewed, "ann", w.ms+after.Milliseconds(), time.Hour)
+		token, err := Sign(renewed, "ann", "id", w.ms+after.Milliseconds(), time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}

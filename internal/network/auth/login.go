@@ -14,11 +14,23 @@ import (
 )
 
 // loginClaims is the payload of a login token, which is a JWT. The standard claims in
-// RegisteredClaims hold the user name and the expiry time.
+// RegisteredClaims hold the user name, the login's ID and its lifetime.
 type loginClaims struct {
 	jwt.RegisteredClaims
 	Made     uint64 `json:"made"`     // the access control change counter at the time the token was issued
 	Password string `json:"password"` // see passwordFingerprint
+}
+
+func (c *loginClaims) login() rbac.Login {
+	return rbac.Login{IssuedMS: c.IssuedAt.UnixMilli(), ID: c.ID}
+}
+
+// revoked reports whether the record of the token's user, which may be nil, no longer accepts it.
+func (c *loginClaims) revoked(u *rbac.User) bool {
+	if u == nil || c.IssuedAt == nil {
+		return true
+	}
+	return c.Password != passwordFingerprint(u.Password) || c.Made < u.Since || u.HasLoggedOut(c.login())
 }
 
 // isLogin reports whether a token is a login token. Login tokens are JWTs, and are the only tokens
@@ -47,12 +59,13 @@ func currentSecret(rules *rbac.Rules, nowMS int64) *rbac.Secret {
 }
 
 // Sign returns a login token for a user who has presented the correct password. `validity` is the
-// token's lifetime. The token also becomes invalid if the user's password changes.
-func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (string, error) {
+// token's lifetime. The token also becomes invalid if the user's password changes. The
+// random `id` lets a logout end this login alone.
+func Sign(b *rbac.Snapshot, user, id string, nowMS int64, validity time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &loginClaims{
 		RegisteredClaims: jwt.RegisteredClaims{
-			Subject: user, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(validity)),
+			Subject: user, ID: id, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(validity)),
 		},
 		Made: b.Rules.Changes, Password: passwordFingerprint(b.Users[user].Password),
 	})
@@ -73,17 +86,12 @@ func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, 
 		return nil, jwt.ErrTokenUnverifiable
 	}, jwt.WithValidMethods([]string{jwt.SigningMethodHS256.Alg()}), jwt.WithExpirationRequired(),
 		jwt.WithTimeFunc(func() time.Time { return time.UnixMilli(g.opts.OracleMS()) }))
-	if err == nil {
-		if u := b.Users[claims.Subject]; u == nil || claims.Password != passwordFingerprint(u.Password) ||
-			claims.Made < u.Since {
-			err = jwt.ErrTokenInvalidClaims
-		}
-	}
-	if err != nil {
+	if err != nil || claims.revoked(b.Users[claims.Subject]) {
 		return nil, fault.New(fault.Unauthenticated, "the login token has expired, was revoked or is invalid").
 			WithRemedy("log in again")
 	}
 	c := b.Caller(claims.Subject)
 	c.Credential, c.ExpiresMS = "login", claims.ExpiresAt.UnixMilli()
+	c.Login = new(claims.login())
 	return c, nil
 }

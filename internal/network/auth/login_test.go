@@ -23,7 +23,7 @@ func TestLoginIsValidUntilExpiredOrRevoked(t *testing.T) {
 		return b
 	}
 	now := at(1, nil)
-	token, err := Sign(now, "ann", w.ms, time.Second)
+	token, err := Sign(now, "ann", "id", w.ms, time.Second)
 	if err != nil {
 		t.Fatal(err)
 	}

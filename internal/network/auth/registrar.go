@@ -106,7 +106,7 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 					audited := r.Authorizer.BeginAudit(ctx, method, needs)
 					response, err := do(ctx, request)
 					if m.AuditIf != nil && m.AuditIf(request, response, err) {
-						audited = r.Authorizer.beginAudit(ctx, method)
+						audited = r.Authorizer.BeginAuditAlways(ctx, method)
 					}
 					audited.End(request, m.Audit, err)
 					meter.Charge(response)

@@ -32,15 +32,21 @@ func AppendUser(b []byte, u *User) []byte {
 	b = appendGrants(codec.AppendBytes(b, u.Name), u.Grants)
 	b = codec.AppendList(b, u.Roles, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
 	b = codec.AppendBytes(binary.AppendUvarint(b, u.Since), u.Password)
-	withRates := u.Rates != Rates{} || u.Incarnation != 0
+	withIncarnation := u.Incarnation != 0 || len(u.LoggedOut) > 0
+	withRates := u.Rates != Rates{} || withIncarnation
 	if u.SinceMS != 0 || withRates {
 		b = codec.AppendBool(binary.AppendVarint(b, u.SinceMS), u.Deleted)
 	}
 	if withRates {
 		b = codec.AppendNumbers(b, u.Rates.Requests, u.Rates.Bytes)
 	}
-	if u.Incarnation != 0 {
+	if withIncarnation {
 		b = binary.AppendVarint(b, u.Incarnation)
+	}
+	if len(u.LoggedOut) > 0 {
+		b = codec.AppendList(b, u.LoggedOut, func(b []byte, l *Login) []byte {
+			return codec.AppendBytes(binary.AppendVarint(b, l.IssuedMS), l.ID)
+		})
 	}
 	return b
 }
@@ -64,8 +70,16 @@ func ReadUser(d *codec.Reader, u *User) {
 		}
 		return
 	}
-	if u.Incarnation = d.Varint(); u.Incarnation == 0 {
-		d.Fail("the optional incarnation must not be 0 when present")
+	u.Incarnation = d.Varint()
+	if d.Len() == 0 {
+		if u.Incarnation == 0 {
+			d.Fail("the optional incarnation must not be 0 when it is the last field")
+		}
+		return
+	}
+	u.LoggedOut = codec.List(d, 2, func(d *codec.Reader, l *Login) { l.IssuedMS, l.ID = d.Varint(), d.Text() })
+	if len(u.LoggedOut) == 0 {
+		d.Fail("the optional list of ended logins must not be empty")
 	}
 }
 
@@ -98,7 +112,8 @@ func appendGrants(b []byte, list []Grant) []byte {
 
 func readGrants(d *codec.Reader) []Grant {
 	list := codec.List(d, 3, func(d *codec.Reader, g *Grant) {
-		if g.Action = Action(d.Byte()); g.Action == 0 || g.Action >= See {
+		g.Action = Action(d.Byte())
+		if !g.Action.grantable() {
 			d.Fail("a grant has the unknown action %d", g.Action)
 			g.Action = Read // placeholder, because String panics on an invalid action
 		}

@@ -20,11 +20,15 @@ const (
 	Read      Action = iota + 1 // read keys
 	Write                       // write keys
 	Publish                     // publish to topics, and manage the published events
-	Subscribe                   // subscribe to topics, and inspect their events
+	Subscribe                   // subscribe to topics, and change their groups and jobs
 	Manage                      // create, alter and delete a keyspace or topics
 	View                        // view the state of the cluster
 	Admin                       // administer the cluster, including users and permissions
+	Inspect                     // read the events, groups, jobs and schedules of topics; needs InspectLevel
 
+	// Track is the permission to read the state and the result of a job that the caller can name.
+	// It cannot be granted directly, but Publish and Inspect include it.
+	Track
 	// See is the permission to know that a topic or keyspace exists. It cannot be granted directly,
 	// but other grants imply it. A grant on a topic or keyspace makes that topic or keyspace
 	// visible. A View grant makes all of them visible.
@@ -39,11 +43,26 @@ var actions = [...]string{
 	Manage:    "manage",
 	View:      "view",
 	Admin:     "admin",
+	Inspect:   "inspect",
+	Track:     "track",
 	See:       "see",
+}
+
+// InspectLevel is the feature level from which a stored grant can have the action Inspect.
+const InspectLevel = 10
+
+// included lists the other actions that a grant allows on its topics.
+var included = [See + 1][]Action{
+	Publish:   {Track},
+	Subscribe: {Inspect, Track},
+	Inspect:   {Track},
 }
 
 // String returns the name of the action.
 func (a Action) String() string { return actions[a] }
+
+// grantable reports whether a grant can have the action.
+func (a Action) grantable() bool { return a >= Read && a <= Inspect }
 
 // onCluster reports whether the action applies to the cluster as a whole.
 func (a Action) onCluster() bool { return a == View || a == Admin }
@@ -72,45 +91,60 @@ func OnKeyspace(a Action, name string) Grant { return Grant{Action: a, Keyspace:
 // the cluster or to all topics.
 func OnCluster(a Action) Grant { return Grant{Action: a} }
 
+// HasInspect reports whether one of the grants has the action Inspect.
+func HasInspect(grants []Grant) bool {
+	return slices.ContainsFunc(grants, func(g Grant) bool { return g.Action == Inspect })
+}
+
 // Permissions is the union of several grants. It is immutable.
 type Permissions struct {
-	all   bool
-	views bool
-	// spans is indexed by action and keyspace. The spans in each list are sorted, and do not
-	// overlap or touch.
-	spans [See + 1]map[string][]base.Span
+	all     bool
+	views   bool
+	granted []Grant
+	spans   spanIndex // of the granted actions, and of those that they imply
+}
+
+// spanIndex lists spans by action and keyspace. After merge, the spans in each list are sorted, and
+// do not overlap or touch.
+type spanIndex [See + 1]map[string][]base.Span
+
+func (x *spanIndex) add(a Action, keyspace string, s base.Span) {
+	if x[a] == nil {
+		x[a] = make(map[string][]base.Span)
+	}
+	x[a][keyspace] = append(x[a][keyspace], s)
+}
+
+func (x *spanIndex) merge() {
+	for _, of := range x {
+		for keyspace, spans := range of {
+			of[keyspace] = base.Union(spans)
+		}
+	}
 }
 
 // AllPermissions returns the permissions of root, which allow everything.
 func AllPermissions() *Permissions { return &Permissions{all: true} }
 
-// NewPermissions returns the union of the grants.
+// NewPermissions returns the union of the grants. It keeps the slice.
 func NewPermissions(grants ...Grant) *Permissions {
-	r := &Permissions{}
+	r := &Permissions{granted: grants}
 	for _, g := range grants {
-		r.add(g.Action, g.Keyspace, g.Span)
+		r.spans.add(g.Action, g.Keyspace, g.Span)
+		for _, a := range included[g.Action] {
+			r.spans.add(a, g.Keyspace, g.Span)
+		}
 		switch {
 		case g.Action.onCluster():
 			r.views = true
 		case g.Keyspace != "":
-			r.add(See, g.Keyspace, base.Span{})
+			r.spans.add(See, g.Keyspace, base.Span{})
 		default:
-			r.add(See, "", g.Span)
+			r.spans.add(See, "", g.Span)
 		}
 	}
-	for _, of := range r.spans {
-		for keyspace, spans := range of {
-			of[keyspace] = base.Union(spans)
-		}
-	}
+	r.spans.merge()
 	return r
-}
-
-func (r *Permissions) add(a Action, keyspace string, s base.Span) {
-	if r.spans[a] == nil {
-		r.spans[a] = make(map[string][]base.Span)
-	}
-	r.spans[a][keyspace] = append(r.spans[a][keyspace], s)
 }
 
 // empty reports whether the permissions allow nothing. Checking the actions View and See is enough,
@@ -159,9 +193,14 @@ func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	return part, true
 }
 
-// Grants returns the permissions as a sorted list of grants.
+// Grants returns the permissions as a sorted list of grants. It adds no implied ones.
 func (r *Permissions) Grants() (list []Grant) {
-	for action, of := range r.spans[:See] {
+	var granted spanIndex
+	for _, g := range r.granted {
+		granted.add(g.Action, g.Keyspace, g.Span)
+	}
+	granted.merge()
+	for action, of := range granted {
 		for keyspace, spans := range of {
 			for _, s := range spans {
 				list = append(list, Grant{Action(action), keyspace, s})

@@ -76,6 +76,7 @@ func TestParse(t *testing.T) {
 		"read:default/100%25%2A": OnKeys(Read, "default", base.PointSpan([]byte("100%*"))),
 		"publish:mail-*":         {Publish, "", base.Span{Start: []byte("mail-"), End: []byte("mail.")}},
 		"subscribe:mail":         OnTopic(Subscribe, "mail"),
+		"inspect:mail":           OnTopic(Inspect, "mail"),
 		"manage:shop/*":          OnKeyspace(Manage, "shop"),
 		"manage:mail":            OnTopic(Manage, "mail"),
 		"view":                   OnCluster(View),
@@ -108,6 +109,7 @@ func TestParseRejectsInvalidGrants(t *testing.T) {
 		"manage:/*":        "names no keyspace",
 		"read:*/*":         "must not contain a wildcard",
 		"see:shop/*":       "must begin with an action",
+		"track:mail":       "must begin with an action",
 		":a":               "must begin with an action",
 		"subscribe:":       "must name keys or topics",
 	} {
@@ -211,6 +213,24 @@ func TestCallerOfLimitedToken(t *testing.T) {
 		if err := c.May(grantsOf(t, text)[0]); fault.KindOf(err) != want {
 			t.Errorf("%s: %v", text, err)
 		}
+	}
+}
+
+func TestSubscribeIncludesInspect(t *testing.T) {
+	ann := &User{Name: "ann", Grants: grantsOf(t, "subscribe:[a,m)", "inspect:[m,z)")}
+	b := NewSnapshot(Rules{}, []*User{ann}, nil, nil)
+	for need, want := range map[string]string{
+		"inspect:b":     "true the user has the grant subscribe:[a,m)",
+		"inspect:[a,z)": "true several of the user's grants cover it together",
+		"subscribe:n":   "false the grants of the user and its roles do not fully cover it",
+	} {
+		allowed, reason := b.Explain("ann", grantsOf(t, need)[0])
+		if got := fmt.Sprint(allowed, " ", reason); got != want {
+			t.Errorf("%s: %s", need, got)
+		}
+	}
+	if got := fmt.Sprint(b.Caller("ann").Grants()); got != "[subscribe:[a,m) inspect:[m,z)]" {
+		t.Errorf("the listed grants are %s", got)
 	}
 }
 

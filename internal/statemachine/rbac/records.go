@@ -69,6 +69,8 @@ type User struct {
 	// last such deletion, in ms since 1970, or 0. Unlike SinceMS it never changes, also not in a
 	// restore.
 	Incarnation int64
+	// LoggedOut lists the user's ended logins, in the order in which they were issued.
+	LoggedOut []Login
 }
 
 // Rates are the limits that each node applies to a user, per second. 0 means no limit.
@@ -211,6 +213,26 @@ func (b *Snapshot) Taken(name string) bool {
 	return u != nil && (name != Root || len(u.Password) > 0 || len(u.Roles) > 0)
 }
 
+// HasInspect reports whether a user, role or token has a grant with the action Inspect.
+func (b *Snapshot) HasInspect() bool {
+	for _, u := range b.Users {
+		if HasInspect(u.Grants) {
+			return true
+		}
+	}
+	for _, r := range b.Roles {
+		if HasInspect(r.Grants) {
+			return true
+		}
+	}
+	for _, t := range b.Tokens {
+		if HasInspect(t.Grants) {
+			return true
+		}
+	}
+	return false
+}
+
 // RootOnly returns a reduced snapshot that is just enough to authenticate the user root. It
 // contains no other users and no roles.
 func (b *Snapshot) RootOnly() *Snapshot {
@@ -299,6 +321,7 @@ type Caller struct {
 	User        string
 	Incarnation int64  // see User.Incarnation
 	Credential  string // how the user authenticated, for display; empty for an unauthenticated caller
+	Login       *Login // nil unless the credential is a login token
 	Permissions *Permissions
 	Restriction *Permissions // the grants to which the caller's token is restricted; nil if there is no restriction
 	ExpiresMS   int64        // when the credentials expire, in ms since 1970; 0 means never
@@ -328,10 +351,32 @@ func (c *Caller) MaySome(need Grant) bool {
 		_, ok := c.Permissions.Part(need)
 		return ok
 	}
-	return slices.ContainsFunc(c.Restriction.Grants(), func(g Grant) bool {
-		_, ok := c.Permissions.Part(g)
-		return ok && g.Action == need.Action && g.Keyspace == need.Keyspace && g.Span.Overlaps(need.Span)
+	return slices.ContainsFunc(c.Restriction.spans[need.Action][need.Keyspace], func(s base.Span) bool {
+		_, ok := c.Permissions.Part(Grant{need.Action, need.Keyspace, s.Intersect(need.Span)})
+		return ok && s.Overlaps(need.Span)
 	})
+}
+
+// Actions returns the grantable actions that the caller may perform on at least one resource.
+func (c *Caller) Actions() (list []Action) {
+	for a := Read; a.grantable(); a++ {
+		if c.mayAnywhere(a) {
+			list = append(list, a)
+		}
+	}
+	return list
+}
+
+func (c *Caller) mayAnywhere(a Action) bool {
+	if c.May(OnCluster(a)) == nil {
+		return true
+	}
+	for keyspace := range cmp.Or(c.Restriction, c.Permissions).spans[a] {
+		if c.MaySome(OnKeyspace(a, keyspace)) {
+			return true
+		}
+	}
+	return false
 }
 
 // Admitted returns nil if the caller is authenticated. It also returns nil for a caller without

@@ -28,6 +28,9 @@ func (g Grant) String() string {
 	// which includes See and gives no access to data.
 	case g.Action == See:
 		return View.String()
+	// Of the grants that include Track, this is the one that allows no change.
+	case g.Action == Track:
+		return Grant{Action: Inspect, Span: g.Span}.String()
 	case g.Action.onCluster():
 		return g.Action.String()
 	case g.Keyspace == "":
@@ -120,8 +123,9 @@ func Parse(text string) (Grant, error) {
 	switch {
 	case text == "":
 		return reject(exampleGrants, "it is empty")
-	case g.Action == 0 || g.Action >= See:
-		return reject("use read, write, publish, subscribe, manage, view or admin", "it must begin with an action")
+	case !g.Action.grantable():
+		return reject("use read, write, publish, subscribe, inspect, manage, view or admin",
+			"it must begin with an action")
 	case g.Action.onCluster():
 		if hasTarget {
 			return reject("write only "+verb, "this action applies to the whole cluster and takes no resource")

@@ -336,6 +336,7 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 		{"cluster", "set", "cronos-send-batches", "on"},
 		{"event", "publish", "other", "late", "--in", "1h", "--header", "almanac-attempts=3"},
 		{"schedule", "put", "other", "expiring", "--cron", "@yearly", "--header", "almanac-expires-ms=1000"},
+		{"user", "add", "support", "inspect:other"},
 	}
 	u.wantFailure(run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", newer), "format 6")
 	u.startLoad()
