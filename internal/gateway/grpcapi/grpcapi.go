@@ -232,7 +232,7 @@ func New(o Options) *Server {
 	s.deadLetters = &deadLettersServer{
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
-	s.jobs = &jobsServer{errorEncoder: errs, jobs: o.Jobs, memory: o.MemoryLimiter, now: o.Now}
+	s.jobs = &jobsServer{errorEncoder: errs, jobs: o.Jobs, groups: s.groups, memory: o.MemoryLimiter, now: o.Now}
 	s.records = &recordsServer{errorEncoder: errs, records: o.Records, deliveries: s.events}
 	s.schedules = &schedulesServer{now: o.Now, errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
 	s.backups = &backupsServer{

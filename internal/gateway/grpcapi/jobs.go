@@ -31,6 +31,7 @@ const (
 type Jobs interface {
 	Jobs(ctx context.Context, q *events.JobQuery, take func(*events.Job) bool) (*events.JobMark, error)
 	CountJobs(ctx context.Context, q *events.JobQuery, byError bool) (events.JobCounts, error)
+	JobStats(ctx context.Context, topic, group string) (events.JobStats, error)
 	ChangeJobs(ctx context.Context, c *events.JobChange) (events.JobsChanged, error)
 	Retry(ctx context.Context, topic, name string, ref *events.Ref) error
 	Cancelling(ctx context.Context, topic, group string, refs []events.Ref) (indexes []int, err error)
@@ -38,9 +39,10 @@ type Jobs interface {
 
 // jobsServer is the Jobs service.
 type jobsServer struct {
-	almanacv1.UnimplementedJobsServer
+	almanacv1.UnsafeJobsServer
 	*errorEncoder
 	jobs   Jobs
+	groups *groupsServer
 	memory *admission.MemoryLimiter
 	now    func() time.Time
 }

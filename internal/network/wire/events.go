@@ -40,6 +40,8 @@ type EventRead struct {
 	Succeeded *timeline.SucceededQuery
 	// IDs searches the partitions [From, To).
 	IDs *timeline.IDQuery
+	// Tally counts a group's jobs in the partitions [From, To).
+	Tally *timeline.TallyQuery
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -67,6 +69,7 @@ type EventReadReply struct {
 	Records     *timeline.RecordPage
 	Succeeded   *timeline.SucceededPage
 	Matches     []timeline.IDMatch // the result of IDs
+	Tally       *timeline.TallyPage
 }
 
 func (x *EventReadReply) resetsWaitingJobs() bool {
@@ -86,7 +89,7 @@ func (x *EventRead) Scans() bool {
 		return len(x.IDs.IDs)*int(x.To-x.From) > maxUnpacedLookups
 	}
 	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Unfinished != nil || x.Succeeded != nil ||
-		(x.Schedules != nil && x.Schedules.Limit > 0)
+		x.Tally != nil || (x.Schedules != nil && x.Schedules.Limit > 0)
 }
 
 // Span returns the smallest key span that contains all of the queried partitions.
@@ -106,7 +109,13 @@ func (x *EventRead) Append(b []byte) []byte {
 	b = appendSome(b, x.Count, func(b []byte, c *timeline.Count) []byte {
 		return append(binary.AppendVarint(appendFilter(b, &c.Filter), c.StepMS), flags(c.Exact, c.Outcomes))
 	})
-	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
+	b = append(binary.AppendUvarint(b, uint64(x.Status)), flags(x.Reset != nil, x.Tally != nil))
+	if x.Reset != nil {
+		b = timeline.AppendStart(b, x.Reset)
+	}
+	if x.Tally != nil {
+		b = appendTallyQuery(b, x.Tally)
+	}
 	backward := x.DeadLetters != nil && x.DeadLetters.Backward
 	expired := x.Succeeded != nil && x.Succeeded.Expired
 	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil, x.Records != nil,
@@ -149,7 +158,14 @@ func (x *EventRead) Decode(b []byte) error {
 		readFlags(d, &c.Exact, &c.Outcomes)
 	})
 	x.Status = base.GroupID(d.Uvarint())
-	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
+	var hasReset, hasTally bool
+	readFlags(&d, &hasReset, &hasTally)
+	if hasReset {
+		x.Reset = new(timeline.ReadStart(&d))
+	}
+	if hasTally {
+		x.Tally = readTallyQuery(&d)
+	}
 	var hasDeadLetters, backward, hasUnfinished, hasRecords, hasSucceeded, hasIDs, expired bool
 	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords, &hasSucceeded, &hasIDs,
 		&expired)
@@ -211,7 +227,10 @@ func (x *EventReadReply) Append(b []byte) []byte {
 	})
 	b = codec.AppendList(b, x.Status, appendStatus)
 	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.Unfinished != nil, x.resetsWaitingJobs(),
-		x.Records != nil, x.Succeeded != nil, len(x.Matches) > 0))
+		x.Records != nil, x.Succeeded != nil, len(x.Matches) > 0, x.Tally != nil))
+	if x.Tally != nil {
+		b = appendTallyPage(b, x.Tally)
+	}
 	if len(x.Matches) > 0 {
 		b = codec.AppendList(b, x.Matches, appendIDMatch)
 	}
@@ -269,8 +288,12 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords, hasSucceeded, hasMatches bool
-	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords, &hasSucceeded, &hasMatches)
+	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords, hasSucceeded, hasMatches, hasTally bool
+	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords, &hasSucceeded, &hasMatches,
+		&hasTally)
+	if hasTally {
+		x.Tally = readTallyPage(&d)
+	}
 	if hasMatches {
 		x.Matches = readIDMatches(&d)
 	}

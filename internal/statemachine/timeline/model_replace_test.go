@@ -151,6 +151,7 @@ func (m *replaceModel) unfinished(g *replacedGroup) []Unfinished {
 	query := &UnfinishedQuery{Group: g.id, NowMS: m.nowMS, Untried: Due}
 	page, err := ReadUnfinished(m.v, testPartition, m.nowMS, query)
 	m.check(err)
+	m.check(compareTally(m.v, testPartition, g.id, m.nowMS, m.nowMS))
 	return page.Events
 }
 

@@ -347,6 +347,7 @@ func (m *machine) Check(t *rapid.T) {
 	if rapid.IntRange(0, 9).Draw(t, "list") == 0 {
 		m.checkList(t)
 		m.checkCount(t)
+		m.checkTallies(t)
 		m.checkRecords(t)
 	}
 	got, err := listPartitions(m.e, keys.PartitionSpan(m.ids[0].Topic, 0, 300))
