@@ -203,13 +203,17 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 			scarce = append(scarce, v.Nodes[i].Node.Node)
 		}
 	}
-	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges,
-		v.Leaderless.Count+v.Unrepairable.Count, v.UnderReplicated.Count
+	resp.Ranges = v.Ranges
+	resp.RangesWithoutLeader = v.Leaderless.Count + v.Unrepairable.Count
+	// A replica on an unreachable node is missing too. The survey does not report how far the two
+	// sets overlap, so this is a lower bound if both have ranges.
+	resp.RangesBelowTarget = max(v.UnderReplicated.Count, v.Touched)
 	if len(down) > 0 {
 		text := enumerate("node", "is", "are", down) + " unreachable (no recent heartbeat)"
 		if v.Touched > 0 {
 			text += fmt.Sprintf("; %d of %d ranges have replicas there", v.Touched, v.Ranges)
 		}
+		text += "; " + v.downRemedy(len(down))
 		problems = append(problems, wire.Problem{Text: text, Nodes: apimsg.First(down, maxListedIDs)})
 	}
 	if len(scarce) > 0 {
@@ -243,6 +247,24 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 		}
 	}
 	return append(problems, lostRanges(&v.Survey)...)
+}
+
+// downRemedy returns the advice for a cluster in which that many nodes are unreachable.
+func (v *Survey) downRemedy(down int) string {
+	restart := "restart or reconnect the node"
+	if down > 1 {
+		restart += "s"
+	}
+	alive, copies := len(v.Nodes)-down, catalogue.DefaultReplicas(len(v.Nodes))
+	switch {
+	case v.Touched == 0:
+		return restart + ", or run almanac cluster remove NODE"
+	case alive < copies:
+		return fmt.Sprintf("at most %d of %d copies are available, and no other node can take the rest; "+
+			"%s, or add a new one", alive, copies, restart)
+	}
+	return restart + "; otherwise, after the time in the setting down-after, each range that has a quorum " +
+		"gets a new replica if another node can take it"
 }
 
 // lostSystem checks whether any replicas of the system range are lost, and returns the result as a

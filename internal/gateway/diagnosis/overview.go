@@ -38,6 +38,10 @@ const (
 	// for surveyTTLFactor × T. Event counts that took time T are cached for countsTTLFactor × T.
 	surveyTTLFactor = 4
 	countsTTLFactor = 30
+	// A computation also takes long if a node stalls. These limits keep its result from outlasting
+	// the stall by minutes.
+	maxOverviewTTL = 4 * time.Second
+	maxCountsTTL   = 30 * time.Second
 	// defaultCountsWait is how long an overview waits for event counts. Counts that take longer
 	// appear in a later overview.
 	defaultCountsWait = 200 * time.Millisecond
@@ -99,7 +103,7 @@ func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.
 	begun := s.Now()
 	state := s.inspect(ctx)
 	status, problems, found := state.status, state.problems, state.found
-	ttl := surveyTTLFactor * s.Now().Sub(begun)
+	ttl := min(surveyTTLFactor*s.Now().Sub(begun), maxOverviewTTL)
 	resp := &almanacv1.OverviewResponse{MadeMs: s.Node.OracleTime(), Status: status}
 	for i := range apimsg.First(problems, MaxOverviewProblems) {
 		p := &almanacv1.Problem{Text: problems[i].Text}
@@ -424,7 +428,7 @@ func (s *Inspector) countEach(topics []string) counts {
 	}
 	wg.Wait()
 	if !slices.ContainsFunc(all.each, func(c *topicCounts) bool { return c.failed != nil }) {
-		all.until = s.Now().Add(countsTTLFactor * s.Now().Sub(begun))
+		all.until = s.Now().Add(min(countsTTLFactor*s.Now().Sub(begun), maxCountsTTL))
 	}
 	return all
 }

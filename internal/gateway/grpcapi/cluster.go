@@ -315,6 +315,8 @@ type view struct {
 	next    []byte                 // where the next page starts if more ranges may follow; else nil
 	reports []wire.NodeReport
 	leaders map[base.RangeID]leaderReport
+	// unreachable is true for the nodes of `reports` that are not alive.
+	unreachable map[base.NodeID]bool
 	owners
 }
 
@@ -361,7 +363,9 @@ func (s *clusterServer) viewOf(ctx context.Context, o owners, records base.Span,
 		return nil, err
 	}
 	v.reports = reply.Reports
+	v.unreachable = make(map[base.NodeID]bool)
 	for i := range v.reports {
+		v.unreachable[v.reports[i].Node.Node] = !v.reports[i].Alive
 		v.addLeaders(&v.reports[i])
 	}
 	v.owners = o
@@ -447,6 +451,15 @@ func (v *view) target(d *base.RangeDescriptor) uint32 {
 	return targetReplicas(v.keyspaces[d.Keyspace].Replicas, len(v.reports))
 }
 
+// liveVoters counts the range's voters, without those on unreachable nodes.
+func (v *view) liveVoters(d *base.RangeDescriptor) int {
+	live := *d
+	live.Replicas = slices.DeleteFunc(slices.Clone(d.Replicas), func(r base.ReplicaDescriptor) bool {
+		return v.unreachable[r.Node]
+	})
+	return live.Voters()
+}
+
 func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 	o := v.leaders[d.Range]
 	info := &almanacv1.RangeInfo{
@@ -477,7 +490,7 @@ func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 	switch {
 	case o.node == 0:
 		info.State = "no_leader"
-	case uint32(d.Voters()) < info.TargetReplicas:
+	case uint32(v.liveVoters(d)) < info.TargetReplicas:
 		info.State = "below_target"
 	default:
 		info.State = "up"

@@ -68,12 +68,12 @@ func TestRangesReportUserKeysAsBounds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := []almanacv1.RangeInfo{
-		{RangeId: 1, Keyspace: "system", Leader: 1, State: "up"},
-		{RangeId: 2, Keyspace: "default", End: []byte("m"), Leader: 1, State: "up"},
-		{RangeId: 9, Keyspace: "default", Start: []byte("m"), Leader: 1, State: "up"},
+	want := []almanacv1.RangeInfo{ // Each range has a replica on node 3, which is down.
+		{RangeId: 1, Keyspace: "system", Leader: 1, State: "below_target"},
+		{RangeId: 2, Keyspace: "default", End: []byte("m"), Leader: 1, State: "below_target"},
+		{RangeId: 9, Keyspace: "default", Start: []byte("m"), Leader: 1, State: "below_target"},
 		{RangeId: 7, Topic: "orders", Start: []byte("0"), End: []byte("2"), Leader: 2, Bytes: 70, LiveBytes: 50,
-			NextDueMs: 7000, State: "up"},
+			NextDueMs: 7000, State: "below_target"},
 		{RangeId: 8, Topic: "orders", Start: []byte("2"), State: "no_leader"},
 	}
 	if len(r.Ranges) != len(want) {
@@ -232,12 +232,14 @@ func TestStatusReportsProblems(t *testing.T) {
 		t.Fatal(err)
 	}
 	if st.ClusterId != testCluster.String() || st.NodesAlive != 2 || st.NodesTotal != 3 ||
-		st.Ranges != 5 || st.RangesBelowTarget != 1 ||
+		st.Ranges != 5 || st.RangesBelowTarget != 5 ||
 		st.RangesWithoutLeader != 1 || st.Oracle != almanacv1.OracleState_ORACLE_STATE_READY || st.OracleNodeId != 1 ||
 		st.Revision != 77 || st.Node.NodeId != 1 || st.Node.UptimeMs != 3000 {
 		t.Errorf("got %v", st)
 	}
-	want := "node 3 is unreachable (no recent heartbeat); 5 of 5 ranges have replicas there\n" +
+	want := "node 3 is unreachable (no recent heartbeat); 5 of 5 ranges have replicas there; " +
+		"at most 2 of 3 copies are available, and no other node can take the rest; " +
+		"restart or reconnect the node, or add a new one\n" +
 		"range 8 has no known leader; if most replicas are permanently lost, see almanac backup salvage --help\n" +
 		"range 8 has fewer replicas than the policy requires"
 	if got := strings.Join(st.Problems, "\n"); got != want {

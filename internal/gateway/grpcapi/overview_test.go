@@ -32,10 +32,14 @@ type watched struct {
 	asked   atomic.Int64
 	figures map[base.NodeID]*wire.Stats
 	counted chan struct{} // ends the counts of topic slow
+	stall   func()        // if set, runs during each call of the placement service
 }
 
 func (w *watched) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	w.asked.Add(1)
+	if w.stall != nil {
+		w.stall()
+	}
 	return w.routes.CallPlacement(ctx, req)
 }
 
@@ -140,6 +144,21 @@ func TestViewersShareTheOverview(t *testing.T) {
 	move(time.Second)
 	if ten := look(10); ten != one || one == 0 {
 		t.Errorf("one viewer had the node ask %d times, and ten %d times", one, ten)
+	}
+}
+
+func TestOverviewDoesNotOutlastAStall(t *testing.T) {
+	w, c, move := overviewed(t)
+	w.stall = func() { move(30 * time.Second) }
+	for range 2 {
+		before := w.asked.Load()
+		if _, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{}); err != nil {
+			t.Fatal(err)
+		}
+		if w.asked.Load() == before {
+			t.Fatal("the overview from the stall is still cached after 5 s")
+		}
+		move(5 * time.Second)
 	}
 }
 
