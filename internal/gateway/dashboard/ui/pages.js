@@ -8,8 +8,8 @@ export const pageSize = 200;
 // pager adds Back and Next buttons to container, and calls onChange when the user presses one. In
 // the returned object, from is the cursor of the current page, and restart returns to the first
 // page. The caller passes the cursor of the next page to show, or undefined on the last page.
-export function pager(container, onChange) {
-  const starts = [];
+// starts has the cursors of the pages after the first, up to the current one.
+export function pager(container, onChange, starts = []) {
   let next;
   // The cursor of the next page is unknown until the new page has loaded, so Next does nothing until then.
   const navigate = update => () => { update(); next = undefined; onChange(); };
