@@ -242,20 +242,20 @@ func (w *window) keys(api *client.Client) {
 		w.t.Fatal(err)
 	}
 	w.goTo("/ui/keys")
-	w.shows("#keys", "0xff00")
+	w.shows("#keys", "⟨hex ff 00⟩")
 	w.press("#keys a") // the folder
 	w.shows("#keys", hostileName)
 	w.press("#keys a")
 	w.shows("#about", "Written 2 times")
 	w.shows(".diff del", `"balance": 100,`)
 	w.shows(".diff ins", hostileName[:27])
-	w.shows("#versions", "balance 100 → 90, name Ada → ")
+	w.shows("#versions", `balance 100 → 90, name "Ada" → `)
 	w.choose(`#versions input[name="to"][value="1"]`)
 	w.until(`document.querySelector(".diff ins, .diff del") === null`)
 	if _, err := api.KV.Delete(ctx, client.Key([]byte("\xff\x00"))); err != nil {
 		w.t.Fatal(err)
 	}
-	w.goTo("/ui/keys?key=%C3%BF%00") // in the URL, each byte of a key is one character
+	w.goTo("/ui/keys?key=%FF%00")
 	w.shows("#about", "Deleted")
 	w.shows("#versions", "created")
 	w.goTo(fmt.Sprintf("%s&at=%d", keyPath, revisions[0]))
@@ -273,7 +273,8 @@ func (w *window) keys(api *client.Client) {
 	}
 	w.do("the window", chromedp.EmulateViewport(390, 900))
 	w.goTo("/ui/keys?key=" + long)
-	w.shows("main", "0xfffe7676")
+	w.shows("#value", "ff fe 76 76")
+	w.until(`document.querySelector("#value").getBoundingClientRect().top < 700`)
 	w.until(`document.documentElement.scrollWidth <= innerWidth`)
 	w.picture("key-long")
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
@@ -449,7 +450,7 @@ func TestDashboard(t *testing.T) {
 	w.press("#due tbody button")
 	w.shows("#event", "<b>first")
 	w.shows("#event pre", shownText)
-	w.shows("#event", "0xff00")
+	w.shows("#event", "⟨hex ff 00⟩")
 	w.until(`document.querySelectorAll('main img, main script, main b').length === 0`)
 	w.picture("event")
 
@@ -537,6 +538,10 @@ func TestDashboard(t *testing.T) {
 	w.checkNoBrowserErrors()
 
 	w.keys(api)
+	w.keyValues(api)
+	w.keyChanges(api)
+	w.keyList(api)
+	w.staleness()
 
 	// Each page fits wide and narrow windows in both colour schemes.
 	for _, width := range []int64{1280, 390} {
@@ -567,6 +572,12 @@ func TestDashboard(t *testing.T) {
 	w.shows("#problems b", "is unreachable (no recent heartbeat)")
 	w.shows(`#problems a[href^="/ui/nodes#node-"]`, "")
 	w.picture("now-down")
+	w.goTo("/ui/nodes")
+	w.shows("#about", "are under-replicated")
+	w.shows("#ranges", "2 of 3 copies")
+	w.shows("#problems", "Restart or reconnect the node, or add a new one.")
+	w.pictures("nodes-down")
+	w.goTo("/")
 	c.Restart(c.Nodes[2])
 	w.shows("#up", "3 of 3 up")
 }

@@ -57,9 +57,23 @@ func TestIncident(t *testing.T) {
 	w.do("a reload", chromedp.Reload())
 	w.rows(12)
 
-	// A search narrows the chosen error.
+	// Going back from a job keeps the error that "Purge all" acts on, and the page. The reload
+	// defeats the browser's cache of whole pages.
 	w.enter("#search", "")
 	w.choose(`#errors input[value="mailbox does not exist"]`)
+	w.shows("#list", "mailbox does not exist")
+	const isOnLaterPage = `document.querySelector("#job-pages button").checkVisibility()`
+	w.press("#job-pages button:last-child")
+	w.until(isOnLaterPage)
+	w.press("#list a")
+	w.shows("#status", "Dead")
+	w.until(`(history.back(), true)`)
+	w.shows("#choice", "Last error: mailbox does not exist")
+	w.do("a reload", chromedp.Reload())
+	w.shows("#choice", "Last error: mailbox does not exist")
+	w.until(isOnLaterPage)
+
+	// A search narrows the chosen error.
 	w.enter("#search", "id:mail-")
 	w.shows("#choice", "Search: id:mail-. Last error: mailbox does not exist")
 	w.choose(`#errors input[data-all]`)

@@ -92,7 +92,7 @@ func (w *window) restart(api *client.Client) {
 	w.shows("#summary", "Restarts\n1, the last at")
 	w.shows("#steps-note", "restarted 1 time.")
 	w.shows("#input h2", "Arguments of the last restart")
-	w.shows("#input pre", `{"said":"<i>\u202e"}`)
+	w.shows("#input pre", `"said": "<i>\u202e"`)
 	w.until(`document.querySelector("main i") === null`)
 	w.shows(`.step[data-state="unread"]`, "second")
 	w.pictures("workflow-restarted")
@@ -144,7 +144,7 @@ func (w *window) rewindTimer(api *client.Client) {
 	const began = `{"version":1,"began":[{"call":"sleep <i>trial","at":1000,"until":2592001000}]}`
 	w.giveUp(api, "orders", w.showHistory(api, "trial", began), "the workflow differs from its history")
 	w.retryFrom("trial", "sleep <i>trial")
-	w.shows("dialog", "The timer sleep <i>trial starts again. Its 30 days then end on")
+	w.shows("dialog", "The sleep <i>trial starts again. It lasts 30 days, and then ends on")
 	w.picture("question-rewind-timer")
 }
 

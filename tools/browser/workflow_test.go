@@ -122,6 +122,8 @@ func TestWorkflows(t *testing.T) {
 	w.fanOut(api)
 	w.lostRace(api)
 	w.histories(api)
+	w.lateCancels(api)
+	w.pausedQueue()
 	w.checkNoBrowserErrors()
 }
 
@@ -199,7 +201,11 @@ func (w *window) lostRace(api *client.Client) {
 		{"call":"receive x 0","at":1000,"names":["x"]},{"call":"receive y 0","at":2000,"names":["y"]}]}`))
 	w.press(`[data-action="signal"]`)
 	w.shows("dialog", "waits for y or x")
-	w.until(`document.querySelector("dialog [name=Name]").value === "y"`)
+	w.until(`document.querySelector("dialog [name=Name]").value === ""`)
+	w.enter("dialog [name=Name]", "y ")
+	w.press("dialog .main")
+	w.shows("dialog .fail", `Nothing was sent, because the job does not wait for "y "`)
+	w.pictures("signal-mistyped")
 	w.goTo("/ui/queue?name=orders&jobs=snoozed&search=id:race")
 	w.shows("#list", "no timeout")
 }

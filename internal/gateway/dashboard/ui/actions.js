@@ -1,9 +1,21 @@
 // The dialogs that change one job. The job is given as { topic, group, event, name, status, cancelling,
 // isWorkflow, letter, rows, error }, where event is an EventRef, and letter the number of its dead letter.
 import { call, Failure } from './api.js';
-import { confirmAction } from './ask.js';
-import { isOpenWait, isUnfinished } from './record.js';
+import { confirmAction, consent } from './ask.js';
+import { isOpenWait, isUnfinished, readJob } from './record.js';
 import { el, printable, toBase64 } from './words.js';
+
+const statusPhrases = {
+  pending: 'is not due yet', ready: 'is already waiting for a worker', running: 'is now running', backoff: 'is now in backoff',
+  snoozed: 'is now waiting', dead: 'has died meanwhile', succeeded: 'had already succeeded', cancelled: 'had already been cancelled',
+  expired: 'had already expired', finished: 'had already ended', unknown: 'no longer exists',
+};
+
+// overtaken returns the Failure of a change that the job's current status rules out.
+function overtaken({ status, cancelling, expired }) {
+  const phrase = cancelling && isUnfinished(status) ? 'is already cleaning up after a cancel' : statusPhrases[expired ? 'expired' : status];
+  return new Failure('the job ' + phrase);
+}
 
 // changeLetter redrives or purges one dead letter.
 async function changeLetter(action, { topic, group, event, letter }) {
@@ -27,11 +39,18 @@ const cleanupChoices = ['Let them clean up first', 'Force: end them at once, and
 export const cleanupFields = { [cleanupField]: cleanupChoices };
 export const isForced = values => values[cleanupField] === cleanupChoices[1];
 
-async function cancel({ topic, event, isWorkflow }, force) {
+async function cancel({ topic, group, event, isWorkflow }, force) {
   const { results: [{ answer }] } = await call('Events/Cancel', { topic, events: [event], force });
-  if (answer === 'EVENT_ANSWER_NOT_FOUND') throw new Failure('the job no longer exists');
-  const mayCleanUp = isWorkflow && !force && answer === 'EVENT_ANSWER_HANDED_OUT';
-  return mayCleanUp ? 'The workflow was asked to cancel.' : 'Cancelled. The job will not run again.';
+  if (answer === 'EVENT_ANSWER_NOT_FOUND') throw overtaken({ status: 'unknown' });
+  if (answer === 'EVENT_ANSWER_ALREADY_CANCELLED') throw overtaken({ status: 'cancelled' });
+  if (answer !== 'EVENT_ANSWER_HANDED_OUT') return 'Cancelled. The job will not run.';
+
+  // This answer does not tell whether the job has ended. If the read fails, the messages below still hold.
+  const after = await readJob(topic, group, event).catch(() => ({}));
+  if (after.status === 'succeeded') throw overtaken(after);
+  if (after.status === 'dead') return 'The workflow has died meanwhile, and will see the cancel when you retry it.';
+  if (isWorkflow && !force && after.status !== 'cancelled') return 'The workflow was asked to cancel.';
+  return 'Cancelled. No further attempt starts, but one that has started may still succeed.';
 }
 
 const valueField = 'Value (JSON, optional)';
@@ -41,25 +60,42 @@ const rejectedSignals = {
   RECORD_OUTCOME_LATE: 'the job has ended',
 };
 
-async function signal({ topic, event }, values) {
-  const value = values[valueField].trim();
+// awaitedSignals lists the newest wait first, because an older one may have lost a race.
+const awaitedSignals = job => [...new Set(job.rows.toReversed().filter(row => row.open).flatMap(row => row.signals ?? []))];
+
+function describeAwaited(job) {
+  const names = awaitedSignals(job);
+  return names.length ? `The job waits for ${printable(names.join(' or '))}.` : 'The job waits for no signal now.';
+}
+
+// signalDialog fills in a name only if there is no choice. A job can receive a signal later, so the
+// user may send one that is not awaited, but must confirm that its name is no mistake.
+function signalDialog(job) {
+  const names = awaitedSignals(job), anyway = consent();
+  const suggestions = el('datalist', { id: 'awaited' }, ...names.map(value => el('option', { value })));
+  const input = el('input', { name: 'Name', list: 'awaited', value: names.length === 1 && names[0], required: '', autocomplete: 'off' });
+  return {
+    text: describeAwaited(job) + ' A signal cannot be changed or taken back.',
+    details: [el('label', {}, 'Name', input), suggestions], fields: { [valueField]: '' }, footer: [anyway.element],
+    work: (current, values) => signal(current, values, anyway),
+  };
+}
+
+async function signal(job, values, anyway) {
+  const name = values.Name, value = values[valueField].trim(), quoted = printable(JSON.stringify(name));
   try {
     if (value) JSON.parse(value); // a value that the worker cannot decode would fail every attempt
   } catch {
     throw new Failure('the value must be JSON', 'write a string with its quotes, as "yes"');
   }
-  const { outcome } = await call('Records/Signal', { topic, event, name: values.Name, value: toBase64(value) });
+  const isAwaited = awaitedSignals(job).includes(name);
+  if (!isAwaited && !anyway.isGiven(`Send ${quoted} anyway, for a later wait`)) {
+    throw new Failure(`nothing was sent, because the job does not wait for ${quoted}`, 'check the name');
+  }
+  const { outcome } = await call('Records/Signal', { topic: job.topic, event: job.event, name, value: toBase64(value) });
   if (outcome in rejectedSignals) throw new Failure(rejectedSignals[outcome]);
-  return 'Signal sent.';
-}
-
-// awaitedSignals lists the newest wait first, because an older one may have lost a race.
-const awaitedSignals = job => [...new Set(job.rows.toReversed().filter(row => row.open).flatMap(row => row.signals ?? []))];
-
-function describeSignal(job) {
-  const names = awaitedSignals(job);
-  const choices = names.length > 1 ? `The job waits for ${printable(names.join(' or '))}. ` : '';
-  return choices + 'A signal cannot be changed or taken back.';
+  if (job.status === 'dead') return 'Signal stored. The job is dead, and can receive it only after a retry.';
+  return isAwaited ? 'Signal sent.' : 'Signal stored. The job does not wait for it now.';
 }
 
 // Only a replay can tell that a failure is permanent, so describeRedrive relies on the worker's error.
@@ -70,11 +106,11 @@ function describeRedrive({ isWorkflow, error = '' }) {
   return 'The job will run again with all its attempts. It keeps the steps that it has finished.';
 }
 
+// An action has the options of confirmAction. Its function dialog returns those that depend on the job.
 const actions = {
   signal: {
-    verb: 'Signal', text: describeSignal, work: signal,
+    verb: 'Signal', dialog: signalDialog,
     applies: job => job.rows && (isUnfinished(job.status) || job.status === 'dead'),
-    fields: job => ({ Name: awaitedSignals(job)[0] ?? '', [valueField]: '' }),
   },
   retry: {
     verb: 'Retry', text: 'The job will run now, instead of after its backoff.', work: runNow,
@@ -85,13 +121,13 @@ const actions = {
     applies: job => job.status === 'snoozed' && (job.rows ? !job.rows.some(isOpenWait) : !job.isWorkflow),
   },
   redrive: {
-    verb: 'Retry', text: describeRedrive, work: runNow,
+    verb: 'Retry', dialog: job => ({ text: describeRedrive(job) }), work: runNow,
     applies: job => job.status === 'dead',
   },
   cancel: {
     verb: 'Cancel', danger: true, text: 'This cancels the job for all groups of its topic, and cannot be undone. A running attempt may still finish.',
     applies: job => isUnfinished(job.status) && !job.cancelling,
-    fields: job => job.isWorkflow && job.status !== 'pending' ? cleanupFields : {},
+    dialog: job => ({ fields: job.isWorkflow && job.status !== 'pending' ? cleanupFields : {} }),
     work: (job, values) => cancel(job, isForced(values)),
   },
   force: {
@@ -110,12 +146,21 @@ const actions = {
 export const actionButtons = job => Object.entries(actions).filter(([, action]) => action.applies(job))
   .map(([name, { verb, danger }]) => el('button', { type: 'button', 'data-id': name, 'data-action': name, class: danger && 'danger' }, verb + '…'));
 
+// recheck returns the job as it is now, because it may have advanced while the dialog was open. It
+// fails if the action no longer applies. A dead letter needs no check, because its number is a condition.
+async function recheck(job, action) {
+  if (job.letter !== undefined) return job;
+  const { status, cancelling, expired, rows } = await readJob(job.topic, job.group, job.event);
+  const current = { ...job, status, cancelling, expired };
+  if (!action.applies(current)) throw overtaken(current);
+  return { ...current, rows };
+}
+
 // confirmJobAction opens the dialog for a button's data-action.
 export function confirmJobAction(name, job, refresh) {
-  const { verb, danger, text, fields, work } = actions[name];
+  const action = { ...actions[name], ...actions[name].dialog?.(job) };
   confirmAction({
-    title: `${verb} ${job.name}?`, verb: verb + ' 1 job', danger, fields: fields?.(job),
-    text: typeof text === 'function' ? text(job) : text,
-    work: values => work(job, values).finally(refresh),
+    ...action, title: `${action.verb} ${job.name}?`, verb: action.verb + ' 1 job',
+    work: values => recheck(job, action).then(current => action.work(current, values)).finally(refresh),
   });
 }

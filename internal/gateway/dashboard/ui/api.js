@@ -2,13 +2,21 @@
 // calls the same public API as any other program; see docs/developing/http-api.md.
 import { groupURL, queueGroup } from './links.js';
 import { login } from './login.js';
-import { $, pageURL, formatClock, el, render, now, setNow, sentence, toBase64 } from './words.js';
+import { $, pageURL, formatClock, el, render, now, setNow, sentence } from './words.js';
 
 // Failure is an error to show to the user: a node returned an error or did not respond, or the
 // user's input is invalid. Its message describes the problem, followed by the remedy if there is
 // one.
 export class Failure extends Error {
   constructor(message, remedy = '', reason = 'unavailable') { super([message, remedy].map(sentence).join(' ').trim()); this.reason = reason; }
+}
+
+const changingMethods = /\/(Alter|Cancel|CancelWhere|Change|Publish|Put|Replay|Reschedule|Reset|Retry|Signal|Txn)$/;
+
+// unanswered returns the Failure of a request without a node's response. The node may have received it.
+function unanswered(method, request, problem) {
+  if (!changingMethods.test(method) || request.dryRun) return new Failure(problem, 'open the dashboard on another node');
+  return new Failure(problem + ', so the change may or may not have been made', 'check that before you repeat it', 'unknown_outcome');
 }
 
 // post sends a request and returns the response body as text. timeout is in milliseconds, and null
@@ -21,11 +29,12 @@ async function post(method, request, accept, timeout = 15_000) {
     });
     body = await response.text();
   } catch (e) {
-    throw new Failure(e.name === 'TimeoutError' ? `this node did not respond within ${timeout / 1000} s` : 'this node is not responding', 'open the dashboard on another node');
+    throw unanswered(method, request, e.name === 'TimeoutError' ? `this node did not respond within ${timeout / 1000} s` : 'this node is not responding');
   }
   if (response.ok) return body;
   let errorBody = {};
   try { errorBody = JSON.parse(body); } catch { /* not JSON, so the response did not come from a node */ }
+  if (!errorBody.message && response.status >= 500) throw unanswered(method, request, 'a proxy has responded with HTTP status ' + response.status);
   const { remedy, reason } = errorBody.details?.[0]?.debug ?? {};
   if (reason === 'unauthenticated') login();
   throw new Failure(errorBody.message || 'this node responded with HTTP status ' + response.status, remedy, reason || errorBody.code);
@@ -64,43 +73,70 @@ export async function callStream(method, request, timeout) {
   return lines;
 }
 
-// failedPolls maps each polling function whose latest run failed to its error and to the time of
-// its last successful run.
-const failedPolls = new Map();
+// A loop pauses for pauseFactor times the duration of its work, so that an open page cannot keep a node
+// busy. The limit lets the page recover soon after its node. Data that is older than staleAfterMs gets a notice.
+const pauseFactor = 30, minPauseMs = 2000, maxPauseMs = 5000, maxScanPauseMs = 60_000, staleAfterMs = 10_000;
 
-// showPollFailure shows the first of these errors in a banner, or hides the banner if there is
-// none.
-function showPollFailure() {
-  const box = $('#silence'), [first] = failedPolls.values();
-  box.hidden = !first;
-  if (first) box.textContent = first.failure.message + (first.since ? ` This page was last updated at ${formatClock(first.since, true)} UTC.` : '');
+// outdated maps each polling function that has failed or is overdue to { problem, updatedMs }.
+const outdated = new Map();
+
+// showOutdated shows the first problem in a banner, with the time of the oldest data.
+function showOutdated() {
+  const entries = [...outdated.values()], oldest = Math.min(...entries.map(entry => entry.updatedMs ?? Infinity));
+  $('#silence').hidden = !entries.length;
+  document.body.classList.toggle('stale', oldest < Infinity);
+  if (entries.length) render($('#silence'), entries[0].problem, oldest < Infinity ? ` This page was last updated at ${formatClock(oldest, true)} UTC.` : '');
 }
 
-// poll runs work immediately and then every 2 s, except while the tab is hidden. After a slow run
-// it waits 30 times the duration of that run, so that an open page cannot keep a node busy. It
-// returns a function that triggers an immediate run, for use after the user changes a selection.
-export function poll(work) {
-  let timer, busy = false, rerun = false, lastSuccess = 0;
+// poll runs work immediately and then every few seconds, except while the tab is hidden. It returns a
+// function that triggers an immediate run, for use after the user changes a selection.
+//
+// Work that scans many jobs passes the element scanNote. Its loop may pause for much longer, and then
+// states the time of its numbers there.
+export function poll(work, { scanNote } = {}) {
+  let timer, busy = false, rerun = false, updatedMs, previousMs = 0;
+  const report = problem => {
+    outdated.set(work, { problem, updatedMs });
+    showOutdated();
+  };
+  const reportOverdue = () => {
+    if (!scanNote && !outdated.has(work)) report('This node is slow to respond.');
+  };
+  // runOnce returns the pause before the next run.
+  const runOnce = async () => {
+    const startMs = now(), start = performance.now();
+    const overdue = setTimeout(reportOverdue, Math.max(1000, (updatedMs ?? startMs) + staleAfterMs - startMs));
+    try {
+      await work();
+    } catch (e) {
+      if (!(e instanceof Failure)) console.error(e);
+      report(e instanceof Failure ? e.message : sentence('internal dashboard error: ' + e.message));
+      return minPauseMs;
+    } finally {
+      clearTimeout(overdue);
+    }
+    const tookMs = performance.now() - start;
+    updatedMs = now() - tookMs;
+    outdated.delete(work);
+    showOutdated();
+    const costMs = Math.min(tookMs, previousMs); // A single slow run indicates a stall, not expensive work.
+    previousMs = tookMs;
+    const pauseMs = Math.max(minPauseMs, Math.min(pauseFactor * costMs, scanNote ? maxScanPauseMs : maxPauseMs));
+    if (scanNote) render(scanNote, tookMs + pauseMs > staleAfterMs ? `Counted at ${formatClock(updatedMs, true)} UTC.` : '');
+    return pauseMs;
+  };
   const run = async () => {
     clearTimeout(timer);
     if (busy) { rerun = true; return; }
     if (document.hidden) return;
     busy = true;
-    const start = performance.now();
+    let pauseMs;
     do {
       rerun = false;
-      try {
-        await work();
-        lastSuccess = now();
-        failedPolls.delete(work);
-      } catch (e) {
-        if (!(e instanceof Failure)) console.error(e);
-        failedPolls.set(work, { failure: e instanceof Failure ? e : new Failure('internal dashboard error: ' + e.message), since: lastSuccess });
-      }
-      showPollFailure();
+      pauseMs = await runOnce();
     } while (rerun);
     busy = false;
-    timer = setTimeout(run, Math.max(2000, 30 * (performance.now() - start)));
+    timer = setTimeout(run, pauseMs);
   };
   document.addEventListener('visibilitychange', run);
   run();
@@ -126,5 +162,5 @@ $('form.jump').addEventListener('submit', async e => {
   const name = $('#jump').value.trim(), found = await call('Events/DescribeTopic', { name }).catch(f => !['not_found', 'invalid_argument'].includes(f.reason));
   const isQueue = found && await call('Groups/Describe', { topic: name, group: queueGroup }).catch(() => false);
   if (isQueue) location.href = groupURL(name, queueGroup);
-  else location.href = found ? pageURL('/ui/topic', { name }) : pageURL('/ui/keys', { key: atob(toBase64(name)) });
+  else location.href = found ? pageURL('/ui/topic', { name }) : pageURL('/ui/keys', { key: name });
 });

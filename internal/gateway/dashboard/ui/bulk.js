@@ -86,7 +86,7 @@ async function run(request, showProgress) {
     return total;
   } catch (e) {
     if (!(e instanceof Failure)) throw e;
-    return { ...total, interruption: e.message };
+    return { ...total, interruption: e.message, mayBeMore: true }; // The failed batch may have changed jobs.
   } finally {
     setActive(null);
   }
@@ -99,7 +99,8 @@ async function apply(request, done, expected) {
   });
   const ending = total.interruption ? ` ${total.interruption} Repeat the change for the remaining jobs.` : '';
   const cleanup = total.cancelling ? ` ${plural(total.cancelling, 'workflow is', 'workflows are')} cleaning up. Dead workflows stay dead, and clean up when you retry them.` : '';
-  report(`${done} ${plural(total.changed, 'job')}.${cleanup}${leftText(total)}${ending}`);
+  const mayRun = request.action === 'JOB_ACTION_CANCEL' && total.changed ? ' An attempt that has started may still succeed.' : '';
+  report(`${done} ${total.mayBeMore ? 'at least ' : ''}${plural(total.changed, 'job')}.${mayRun}${cleanup}${leftText(total)}${ending}`);
 }
 
 // changeJobs counts the selected jobs by a dry run, asks for confirmation, and changes them. name

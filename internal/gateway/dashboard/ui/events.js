@@ -22,7 +22,7 @@ export async function countEvents(topic, from, to, step) {
 // states describes the states that a group can have in a partition, ordered from worst to best.
 // Each entry is [description, whether delivery is blocked, one-word label, remedy].
 export const states = {
-  GROUP_STATE_PAUSED: ['Paused', true, 'Paused', 'Resume the group to continue delivery. After a restore, replay the PostgreSQL outbox first.'],
+  GROUP_STATE_PAUSED: ['Paused', true, 'Paused', 'Resume it to continue delivery.'],
   GROUP_STATE_RETRY_FULL: ['The retry list is full', true, 'Failing', 'Check the logs of the group members, or the errors of the jobs below.'],
   GROUP_STATE_WINDOW_FULL: ['The ack window is full', true, 'Full', 'Too many events were acked after one that is still unacked. Check the member that holds the oldest event.'],
   GROUP_STATE_MEMORY: ['Too many events are unacked', true, 'Full', 'Members receive events faster than they ack them. Start more members, or reduce their prefetch.'],
@@ -62,15 +62,31 @@ export function withoutEnvelope(text) {
   return text;
 }
 
-// prettyJSON indents compact JSON. It returns the text unchanged if it is not JSON or would not
-// survive a round trip, for example because JavaScript would round one of its numbers.
+const maxIndentation = 40;
+
+// prettyJSON indents JSON, and returns any other text unchanged. It changes only the white space
+// between tokens, because JavaScript would round numbers and reorder fields.
 export function prettyJSON(text) {
   try {
-    const v = JSON.parse(text);
-    return JSON.stringify(v) === text ? JSON.stringify(v, null, 2) : text;
+    JSON.parse(text);
   } catch {
     return text;
   }
+  let depth = 0;
+  const newline = () => '\n' + '  '.repeat(Math.min(depth, maxIndentation));
+  return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, token => {
+    switch (token) {
+      case '{': case '[':
+        depth++;
+        return token + newline();
+      case '}': case ']':
+        depth--;
+        return newline() + token;
+      case ',': return token + newline();
+      case ':': return ': ';
+      default: return token.trim();
+    }
+  });
 }
 
 // groupsOf returns the progress of up to limit groups of a topic, summed over all partitions. The

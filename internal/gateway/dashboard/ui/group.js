@@ -6,8 +6,9 @@ import { backlogOf, countStates, formatCount, readySince } from './backlog.js';
 import { states } from './events.js';
 import { updateJobs } from './jobs.js';
 import { groupOfPage, groupURL, link, queueGroup, receiverName } from './links.js';
+import { confirmPause } from './pause.js';
 import { lineChart } from './timeline.js';
-import { $, $$, el, render, int, plural, formatClock, formatDuration, formatDate, formatTimestamp, printable, now, pageURL, parseTime, sentence, topicLink, DAY } from './words.js';
+import { $, $$, el, render, int, plural, formatClock, formatDuration, formatDate, formatSetting, formatTimestamp, printable, now, pageURL, parseTime, sentence, topicLink, DAY } from './words.js';
 
 const { topic, group } = groupOfPage();
 const isQueue = group === queueGroup, title = receiverName(topic, group);
@@ -31,8 +32,8 @@ const loadPartitions = poll(requireFound(async () => {
   const worst = order.find(s => partitions.some(p => p.state === s)), stuck = partitions.filter(stalled), more = partitions.some(p => p.lagMore) ? '+' : '';
   paused = !!policy.paused;
   unfinished = sum('lag');
-  updateJobs({ unfinished, inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, loadPartitions);
-  render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. A job is dead after at most ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)} `,
+  updateJobs({ unfinished, inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, reload);
+  render($('#about'), `Ack deadline: ${formatSetting(+policy.ackDeadlineMs)}. A job is dead after at most ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)} `,
     isQueue ? link(pageURL('/ui/topic', { name: topic }), 'Timeline and schedules') : '');
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);
@@ -44,10 +45,7 @@ const loadPartitions = poll(requireFound(async () => {
 
   const problems = +described.pushUnavailableSinceMs ? [pushProblem(described)] : [];
   if (sum('blockedKeys')) problems.push(blockedKeysProblem(sum('blockedKeys')));
-  if (stuck.length) {
-    const [description, , kind, remedy] = states[worst], colour = worst === 'GROUP_STATE_RETRY_FULL' ? 'fail' : 'late';
-    problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? `The ${isQueue ? 'queue' : 'group'} is paused.` : sentence(description)), ` ${plural(backlog.count, isQueue ? 'job' : 'event')}${backlog.more ? '+' : ''} ${backlog.count === 1 ? 'is' : 'are'} waiting. `, remedy)));
-  }
+  if (paused || stuck.length) problems.push(stallProblem(paused ? 'GROUP_STATE_PAUSED' : worst, backlog));
   $('#problems').hidden = !problems.length;
   render($('#problems'), ...problems);
   render($('#stuck'), stuck.length ? `${stuck.length} of ${partitions.length} ${stuck.length === 1 ? 'is' : 'are'} stalled` : 'none is stalled');
@@ -65,9 +63,26 @@ const loadPartitions = poll(requireFound(async () => {
   render($('#lag'), int(unfinished) + more);
   $('#lag').classList.toggle('late', stuck.length > 0);
   render($('#oldest'), describeBacklog(backlog));
-  $('#found').hidden = $('#changes').hidden = false; // The count can take a second.
-  showCounts(await countStates(topic, group, partitions, backlog));
 }));
+
+const loadCounts = poll(requireFound(async () => {
+  const { partitions = [] } = await call('Groups/Describe', { topic, group });
+  showCounts(await countStates(topic, group, partitions, await backlogOf(topic, group, partitions)));
+}), { scanNote: $('#tabs-time') });
+
+function reload() {
+  loadPartitions();
+  loadCounts();
+}
+
+// stallProblem returns the list item for a state in which the group receives nothing.
+function stallProblem(state, { count, more }) {
+  const [description, , kind, remedy] = states[state], noun = isQueue ? 'job' : 'event';
+  const headline = state === 'GROUP_STATE_PAUSED' ? `The ${isQueue ? 'queue' : 'group'} is paused.` : sentence(description);
+  const waiting = more ? `${int(count)}+ ${noun}s are` : plural(count, noun + ' is', noun + 's are');
+  return el('li', { 'data-id': state }, el('span', { class: 'kind ' + (state === 'GROUP_STATE_RETRY_FULL' ? 'fail' : 'late') }, kind),
+    el('p', {}, el('b', {}, headline), count ? ` ${waiting} waiting. ` : ' ', remedy));
+}
 
 function showCounts(counts) {
   const each = Object.values(counts);
@@ -121,21 +136,10 @@ $('#more').addEventListener('click', () => { showAll = !showAll; loadPartitions(
 
 // ---- Changes ---------------------------------------------------------------------------------------------------------
 
-$('#pause').addEventListener('click', () => {
-  const to = !paused;
-  confirmAction({
-    title: `${to ? 'Pause' : 'Resume'} ${title}?`, verb: to ? 'Pause' : 'Resume',
-    text: to ? 'Its members will receive no new events until you resume the group. Events that fall due in the meantime wait in its backlog.' : 'Its members will receive the backlog as fast as they can process it.',
-    async work() {
-      await call('Groups/Alter', { topic, group, policy: { paused: to } });
-      loadPartitions();
-      return to ? 'Paused.' : `Resumed ${title}.`;
-    },
-  });
-});
+$('#pause').addEventListener('click', () => confirmPause(topic, group, !paused, reload));
 
 $('#reset').addEventListener('click', () => confirmAction({
-  title: 'Reset the group\'s cursor', text: `${title} will receive all events that are due at or after this time, including those that it has already acked.`, verb: 'Preview…',
+  title: `Reset the cursor of ${title}`, text: `${title} will receive all events that are due at or after this time, including those that it has already acked.`, verb: 'Preview…',
   fields: { 'Reset to (UTC)': new Date(now() - now() % (DAY / 24)).toISOString().slice(0, 16).replace('T', ' ') },
   async work(f) {
     const atMs = parseTime(f['Reset to (UTC)']);
@@ -146,7 +150,7 @@ $('#reset').addEventListener('click', () => confirmAction({
       text: `${plural(sum('again'), 'processed event')} would be delivered again, and ${plural(sum('skipped'), 'ready event')} would be skipped. Jobs that sleep or await a retry are kept.`,
       async work() {
         await call('Groups/Reset', { topic, group, to: { atMs } });
-        loadPartitions();
+        reload();
         return `${title} was reset to ${formatTimestamp(atMs)} UTC.`;
       },
     });

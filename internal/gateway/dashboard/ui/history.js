@@ -10,6 +10,13 @@ const endStates = { sleep: 'slept', receive: 'timed out' };
 
 const valueText = value => value === undefined ? '' : printable(JSON.stringify(value));
 
+// describeCall returns a call's name for display. A history names a receive by its signals and a counter.
+export function describeCall(call) {
+  const [, names, earlier] = call.match(/^receive (.*) (\d+)$/s) ?? [];
+  if (!names) return printable(call);
+  return printable(`wait for ${names.replaceAll(',', ' or ')}`) + (+earlier ? ` (no. ${+earlier + 1})` : '');
+}
+
 class HistoryReader {
   rows = [];
   open = new Map(); // by call
@@ -79,8 +86,8 @@ class HistoryReader {
     for (const row of this.open.values()) {
       if (row.state === 'retrying') Object.assign(row, { state: 'started', attempts: undefined });
     }
-    const text = `from ${from}` + (discarded.length ? `; discarded ${discarded.join(', ')}` : '');
-    this.rows.push({ kind: 'note', name: 'Retry', state: 'rewound', at: +storedMs, text: printable(text) });
+    const text = `from ${describeCall(from)}` + (discarded.length ? `; discarded ${discarded.map(describeCall).join(', ')}` : '');
+    this.rows.push({ kind: 'note', name: 'Retry', state: 'rewound', at: +storedMs, text });
 
     // A failed step keeps its beginning in the history, but has not been running since then.
     const failed = this.open.get(from);

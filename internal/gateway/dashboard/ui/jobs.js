@@ -20,7 +20,7 @@ const pageRows = 20, maxErrors = 12, previewBytes = 200;
 
 const fromNow = ms => +ms > now() ? 'in ' + formatDuration(ms - now()) : 'now';
 const ago = ms => formatDuration(now() - ms) + ' ago';
-const mono = text => el('bdi', { class: text ? 'mono' : 'quiet' }, text || '–');
+const mono = text => el('bdi', { class: text ? 'mono' : 'quiet', title: text || undefined }, text || '–');
 const stateOf = j => j.state.replace('JOB_STATE_', '').toLowerCase();
 
 // shortName abbreviates a generated ID in its middle, because siblings differ only at the end.
@@ -65,12 +65,19 @@ const tabs = {
     none: 'No succeeded job is stored. A job is listed here if it has a result, a step or progress.', changes: [],
     columns: [argumentsColumn, ['Total time', j => formatElapsed(j.endedMs - j.event.position.dueMs)], ['Ended', j => ago(j.endedMs)]],
   },
+  expired: {
+    none: 'No expired job is stored. A job expires if it has not started within its limit.', changes: [],
+    columns: [argumentsColumn, dueColumn, ['Expired', j => ago(j.endedMs)]],
+  },
 };
 
 const allStates = ['pending', 'ready', 'running', 'backoff', 'snoozed', 'dead'];
 
+// Jobs in these states can only be listed.
+const hasEnded = state => state === 'succeeded' || state === 'expired';
+
 let tab; // undefined until firstTab or the user has chosen one
-let pattern = null; // the selected group of errors; null selects all of them
+let pattern = parameters.get('error'); // the selected group of errors; null selects all of them
 let listed = new Map(), reloadCounts;
 
 const search = () => $('#search').value.trim();
@@ -90,7 +97,22 @@ function describeSelection(states) {
 
 const idOf = ({ event: e, number, diedMs }) => [e.partition, e.position.dueMs, e.position.sequence, number, diedMs].join('/');
 const isRejection = e => e instanceof Failure && ['not_found', 'invalid_argument'].includes(e.reason);
-const pages = pager($('#job-pages'), () => load());
+const pageStarts = history.state?.pageStarts ?? [];
+const pages = pager($('#job-pages'), turnPage, pageStarts);
+
+// rememberSelection stores the selection in the URL, and the page in the browser's history. After going
+// back or reloading, "Purge all" therefore covers the same jobs.
+function rememberSelection() {
+  for (const [name, value] of Object.entries({ jobs: tab, search: search() || null, error: pattern })) {
+    if (value === null) parameters.delete(name); else parameters.set(name, value);
+  }
+  history.replaceState({ pageStarts }, '', '?' + parameters);
+}
+
+function turnPage() {
+  rememberSelection();
+  load();
+}
 
 // readPage fills the current page, which takes several calls if few jobs match.
 async function readPage(isWanted) {
@@ -116,7 +138,7 @@ const load = poll(async () => {
   const view = () => JSON.stringify([tab, search(), pattern, pages.from]), requested = view();
   const page = await readPage(() => view() === requested);
   if (view() !== requested) return; // the user has moved on, and another run follows
-  if (!page.jobs.length && pages.from) { pages.restart(); load(); return; }
+  if (!page.jobs.length && pages.from) { pages.restart(); turnPage(); return; }
   listed = new Map(page.jobs.map(j => [idOf(j), j]));
   pages.show(page.token);
   const none = search() || pattern !== null ? 'No job in this list matches the filters.' : tabs[tab].none;
@@ -148,6 +170,7 @@ export async function updateJobs(counts, reload) {
   const first = await firstTab(counts).catch(() => 'all'); // the list reports a lasting failure
   if (tab) return;
   tab = first;
+  if (hasEnded(tab)) pattern = null;
   restart();
 }
 
@@ -159,21 +182,19 @@ function restart() {
   for (const b of $$('#bulk button')) b.hidden = !tabs[tab].changes.includes(b.dataset.change);
   $('#matches').hidden = true;
   render($('#no-jobs'), 'Searching…');
-  pages.restart();
+  rememberSelection();
   pages.show();
   showList();
   load();
   loadErrors();
 }
 
-// navigate shows a tab with the current search, and records both in the URL.
+// navigate shows the first page of a tab, with the current search.
 function navigate(name) {
   if (name !== tab) pattern = null;
   tab = name;
+  pages.restart();
   restart();
-  parameters.set('jobs', tab);
-  if (search()) parameters.set('search', search()); else parameters.delete('search');
-  history.replaceState(null, '', '?' + parameters);
 }
 
 $('#tabs').addEventListener('click', e => {
@@ -192,7 +213,7 @@ function subjectOf(j) {
   return {
     topic, group, cancelling, error, name: eventName(event), isWorkflow: isWorkflow(event),
     event: { partition: event.partition ?? 0, handle: event.position },
-    status: event.state === 'EVENT_STATE_CANCELLED' && state !== 'succeeded' ? 'cancelled' : state,
+    status: event.state === 'EVENT_STATE_CANCELLED' && !hasEnded(state) ? 'cancelled' : state,
     letter: state === 'dead' ? j.number ?? 0 : undefined,
   };
 }
@@ -203,10 +224,10 @@ function showList() {
     ['State', j => statusBadge(subjectOf(j)), 'status wide'],
     ...([...listed.values()].some(j => taskName(j.event)) ? [taskColumn] : []),
     ...tabs[tab].columns,
-    ...(tab === 'succeeded' ? [] : [[el('span', { class: 'vh' }, 'Actions'), j => el('div', {}, ...actionButtons(subjectOf(j))), 'actions']]),
+    ...(hasEnded(tab) ? [] : [[el('span', { class: 'vh' }, 'Actions'), j => el('div', {}, ...actionButtons(subjectOf(j))), 'actions']]),
   ].map(([heading, cell, classes = 'n wide fact']) => ({ heading, cell, classes }));
   const mayLackEvents = search() || [...listed.values()].some(j => !j.event.payload && !j.event.headers);
-  $('#deleted-events').hidden = tab !== 'succeeded' || !mayLackEvents;
+  $('#deleted-events').hidden = !hasEnded(tab) || !mayLackEvents;
   $('#list').hidden = !listed.size;
   render($('#list thead tr'), ...columns.map(c => el('th', { class: c.classes }, c.heading)));
   render($('#list tbody'), ...[...listed].map(([id, j]) => el('tr', { class: 'pick', 'data-id': id },
@@ -255,7 +276,7 @@ let counted = false; // the table shows a complete count, which a partial one mu
 
 // The count reads every job. It has its own polling loop, so that it does not delay the list.
 const loadErrors = poll(async () => {
-  if (!tab || tab === 'succeeded') return;
+  if (!tab || hasEnded(tab)) return;
   const view = () => JSON.stringify([tab, search()]), requested = view();
   try {
     for await (const totals of countJobs(selection(statesOfTab(), null))) {
@@ -265,7 +286,7 @@ const loadErrors = poll(async () => {
   } catch (e) {
     if (!isRejection(e)) throw e; // the list shows a rejection
   }
-});
+}, { scanNote: $('#errors-time') });
 
 function errorRow(e) {
   const all = e.pattern === null;
@@ -302,7 +323,7 @@ $('#errors').addEventListener('change', e => {
   render($('#matched'));
   render($('#choice'), describeSelection(statesOfTab()));
   pages.restart();
-  load();
+  turnPage();
 });
 
 $('#bulk').addEventListener('click', e => {

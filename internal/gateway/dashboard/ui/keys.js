@@ -1,15 +1,16 @@
-// The keys page. It shows the value and version history of a key, next to a key browser that treats
-// "/" as a folder separator.
+// The keys page. It shows the value and version history of a key, next to a list of the keys with a
+// prefix, which treats "/" as a folder separator. Keys are the byte strings of keynames.js.
 import { call, poll, overview } from './api.js';
-import { prettyJSON } from './events.js';
+import { diffView, valueView } from './diff.js';
+import { createKey, deleteKey, editKey } from './keyedit.js';
+import { keyInput, keyParameter, keysURL, keyText, parseKey } from './keynames.js';
 import { listKeyspaces } from './pages.js';
-import { $, el, svg, render, int, plural, formatBytes, formatDate, parseTime, formatExact, decodeBytes, toBase64, printable, now, pageURL, DAY } from './words.js';
+import { $, clip, el, svg, render, plural, formatBytes, formatTimestamp, parseJSON, parseTime, printable, now, toText } from './words.js';
 
-// Keys are byte strings. In this file and in the page's URL, each character of a key represents one
-// byte.
 const parameters = new URLSearchParams(location.search), keyspace = parameters.get('keyspace') || 'default';
-const key = parameters.get('key') ?? '', folder = parameters.get('in') ?? key.slice(0, key.lastIndexOf('/') + 1);
-const text = bytes => decodeBytes(btoa(bytes));
+const folderOf = name => name.slice(0, name.lastIndexOf('/') + 1);
+const key = keyParameter('key') ?? '', prefix = keyParameter('in') ?? folderOf(key), folder = folderOf(prefix);
+const pageStart = keyParameter('from');
 
 // The page shows the current keys or, with the parameter "at", the keys at a past time or revision.
 // A revision is a timestamp: milliseconds in the high bits and a logical counter in the low 18
@@ -17,16 +18,27 @@ const text = bytes => decodeBytes(btoa(bytes));
 const logicalBits = 18n, atParam = (parameters.get('at') ?? '').trim(), isRevision = /^\d{15,19}$/.test(atParam);
 const asOfMs = isRevision ? Number(BigInt(atParam) >> logicalBits) : parseTime(atParam), historical = asOfMs < now();
 const revision = !historical ? undefined : isRevision ? atParam : String((BigInt(asOfMs) + 1n << logicalBits) - 1n);
-const keysURL = more => pageURL('/ui/keys', { keyspace, ...(historical && { at: atParam }), ...more });
+const urlOf = more => keysURL({ keyspace, at: historical ? atParam : undefined, ...more });
 
-// pageSize is the number of entries in the key browser, and maxVersions the number of versions of a
-// key that the page fetches.
-const pageSize = 40, maxVersions = 20, maxValueBytes = 64 << 10;
+// pageSize is the number of entries in the list of keys, and versionsPerPage the number of versions of a
+// key that the page fetches at once.
+const pageSize = 40, versionsPerPage = 20, maxCrumbs = 8, maxNameLength = 100;
 
-const parts = folder.split('/').slice(0, -1);
-render($('#crumbs'), el('a', { href: keysURL({}) }, printable(keyspace)), ' / ', ...parts.flatMap((p, i) => [el('a', { href: keysURL({ in: parts.slice(0, i + 1).join('/') + '/' }) }, el('bdi', {}, text(p))), ' / ']));
-render($('#name'), key ? text(key.slice(folder.length)) || text(key) : parts.length ? text(parts.at(-1)) + '/' : 'Keys');
-document.title = `${text(key || folder) || 'Keys'} · Almanac`;
+// inFolder returns the display name of a key, without the folder that the page already shows.
+const inFolder = name => keyText((name.startsWith(folder) && name.slice(folder.length)) || name);
+
+function showHeading() {
+  const parts = folder.split('/').slice(0, -1);
+  const crumbs = parts.map((part, i) => el('a', { href: urlOf({ prefix: parts.slice(0, i + 1).join('/') + '/' }) }, el('bdi', {}, clip(keyText(part), 40))));
+  const shown = [el('a', { href: urlOf({}) }, printable(keyspace)), ...(crumbs.length > maxCrumbs ? ['…'] : []), ...crumbs.slice(-maxCrumbs)];
+  render($('#crumbs'), ...shown.flatMap(crumb => [crumb, ' / ']));
+  render($('#name'), key ? clip(inFolder(key), maxNameLength) : 'Keys');
+  render($('#t-under'), prefix ? 'Keys that start with ' : 'All keys', el('bdi', { class: 'mono' }, clip(keyText(prefix), maxNameLength)));
+  $('#whole-key').hidden = keyText(key).length <= 40;
+  render($('#whole-key pre'), keyText(key));
+  document.title = `${clip(keyText(key || prefix), maxNameLength) || 'Keys'} · Almanac`;
+}
+showHeading();
 
 poll(overview);
 
@@ -37,12 +49,13 @@ $('#at').reportValidity();
 $('#at').addEventListener('input', e => e.target.setCustomValidity(''));
 $('#open').addEventListener('submit', e => { // changing only the time keeps the same key open
   e.preventDefault();
-  const to = $('#keyspace').value, same = to === keyspace && { ...(parameters.has('in') && { in: folder }), ...(key && { key }) };
-  location.href = pageURL('/ui/keys', { keyspace: to, ...($('#at').value.trim() && { at: $('#at').value.trim() }), ...same });
+  const to = $('#keyspace').value, same = to === keyspace && { prefix, key: key || undefined };
+  location.href = keysURL({ keyspace: to, at: $('#at').value.trim() || undefined, ...same });
 });
 
-const written = kv => Number(BigInt(kv.modRevision) >> logicalBits);
-const formatTimestamp = ms => (Math.floor(ms / DAY) === Math.floor(now() / DAY) ? '' : formatDate(ms) + ' ') + formatExact(ms);
+const timeOf = revision => formatTimestamp(Number(BigInt(revision) >> logicalBits));
+
+// ---- The list of keys ------------------------------------------------------------------------------------------------
 
 // prefixEnd returns the smallest key that sorts after all keys with the given prefix, or an empty
 // string if there is no such key.
@@ -51,82 +64,150 @@ function prefixEnd(prefix) {
   return full && full.slice(0, -1) + String.fromCharCode(full.charCodeAt(full.length - 1) + 1);
 }
 
-// entries returns one page of the keys and subfolders in the current folder, starting at the key
-// from. It seeks past the contents of each subfolder, so their size does not matter, and it makes
-// at most 10 requests.
+// entries returns one page of the keys and subfolders with the prefix, starting at the key from. It
+// seeks past the contents of each subfolder, so their size does not matter, and it makes at most 10
+// requests.
 async function entries(from) {
-  const list = [], end = btoa(prefixEnd(folder));
+  const list = [], end = btoa(prefixEnd(prefix));
   for (let requests = 0; requests < 10; requests++) {
     const { kvs = [], more } = await call('KV/Range', { keyspace, key: btoa(from), ...(end ? { end } : { toEnd: true }), limit: pageSize + 1, keysOnly: true, revision });
     for (const kv of kvs) {
-      const name = atob(kv.key), folderEnd = name.indexOf('/', folder.length) + 1, entry = folderEnd && folderEnd < name.length ? name.slice(0, folderEnd) : name;
-      if (entry === list.at(-1)?.name) continue;
-      if (list.length === pageSize) return { list, next: name };
-      list.push({ name: entry, isFolder: entry !== name, kv });
+      const whole = atob(kv.key), folderEnd = whole.indexOf('/', prefix.length) + 1;
+      const isFolder = folderEnd > 0, name = isFolder ? whole.slice(0, folderEnd) : whole;
+      if (name === list.at(-1)?.name) continue;
+      if (list.length === pageSize) return { list, next: whole };
+      list.push({ name, isFolder, kv });
     }
     if (!more) return { list };
     const last = list.at(-1);
-    from = last.isFolder ? prefixEnd(last.name) : atob(kvs.at(-1).key) + '\0';
-    if (!from) return { list };
+    from = last.isFolder ? prefixEnd(last.name) : last.name + '\0';
   }
   return { list, next: from };
 }
 
-let start = folder, next = null;
+function entryRow({ name, isFolder, kv }) {
+  const href = urlOf(isFolder ? { prefix: name } : { prefix, from: pageStart, key: name });
+  return el('tr', { 'data-id': name, 'aria-current': !isFolder && name === key && 'true' },
+    el('td', {}, el('a', { href, title: keyText(name) }, el('bdi', {}, inFolder(name)))),
+    el('td', { class: 'n quiet' }, isFolder ? 'folder' : timeOf(kv.modRevision).slice(0, -'.000'.length)));
+}
+
+function describeEmptyList() {
+  if (pageStart) return 'There are no further keys.';
+  return prefix ? 'No key starts with this prefix.' : 'There are no keys.';
+}
+
 const loadKeys = poll(async () => {
-  const found = await entries(start);
-  next = found.next;
-  render($('#t-under'), folder ? 'In ' + text(folder) : 'All keys');
-  render($('#keys'), ...found.list.map(e => el('tr', { 'data-id': e.name, 'aria-current': e.name === key && 'true' },
-    el('td', {}, el('a', { href: keysURL(e.isFolder ? { in: e.name } : { key: e.name }) }, el('bdi', {}, text(e.name.slice(folder.length)) || text(e.name)))),
-    el('td', { class: 'n' + (e.isFolder ? ' quiet' : '') }, e.isFolder ? 'folder' : formatTimestamp(written(e.kv))))));
-  if (!found.list.length) render($('#keys'), el('tr', {}, el('td', { colspan: 2, class: 'quiet' }, 'There are no keys. Write one: almanac kv put users/ada 100')));
-  $('#next').hidden = !next && start === folder;
-  render($('#next'), next ? `Next ${pageSize}` : 'First');
+  const { list, next } = await entries(pageStart ?? prefix);
+  render($('#keys'), ...list.length ? list.map(entryRow) : [el('tr', {}, el('td', { colspan: 2, class: 'quiet' }, describeEmptyList()))]);
+  const pageLink = (id, text, from) => el('a', { id, 'data-id': id, href: urlOf({ prefix, from, key: key || undefined }) }, text);
+  render($('#key-pages'), pageStart ? pageLink('first', 'First page') : '', next ? pageLink('next', 'Next page', next) : '');
 });
-$('#next').addEventListener('click', () => { start = next ?? folder; loadKeys(); });
-$('#go').addEventListener('submit', e => {
+
+// The page lists the keys that start with the text, and also opens the key that equals it.
+$('#from').value = prefix === folder ? '' : keyInput(prefix);
+$('#go').addEventListener('submit', async e => {
   e.preventDefault();
-  const to = atob(toBase64($('#from').value.trim()));
-  if (to) location.href = keysURL(to.endsWith('/') ? { in: to } : { key: to });
+  const wanted = parseKey($('#from').value);
+  const { kvs } = await call('KV/Range', { keyspace, key: btoa(wanted), keysOnly: true, revision }).catch(() => ({})); // The next page reports a failure.
+  location.href = urlOf({ prefix: wanted, key: kvs && wanted });
 });
 
 // ---- Key history -----------------------------------------------------------------------------------------------------
 
-let versions = [], older = 1, newer = 0, truncationNote = '';
+let versions = []; // the newest first
+let older = 0, newer = 0; // the indexes of the versions that are compared
 
-if (key) poll(async () => {
-  const { versions: list = [], more, completeSince = 0 } = await call('KV/History', { keyspace, key: btoa(key), limit: maxVersions, beforeRevision: historical ? String(BigInt(revision) + 1n) : undefined });
-  $('#found').hidden = !list.length;
-  $('#hint').hidden = !!list.length;
-  if (!list.length) { render($('#hint'), 'There is no such key.'); versions = []; return; }
-  if (list[0].revision === versions[0]?.revision) return;
-  truncationNote = more ? `The last ${int(maxVersions)} versions are shown.` : +completeSince && +list.at(-1).kv?.version !== 1 ? 'Older versions are no longer retained.' : '';
-  [versions, older, newer] = [list, Math.min(1, list.length - 1), 0];
-  show();
+// readVersions returns one page of versions. The oldest has the field next: 'more', 'collected' or undefined.
+async function readVersions(beforeRevision) {
+  const { versions: list = [], more, completeSince = 0 } = await call('KV/History', { keyspace, key: btoa(key), limit: versionsPerPage, beforeRevision });
+  if (list.length && +completeSince && +list.at(-1).kv?.version !== 1) list.at(-1).next = 'collected';
+  if (more) list.at(-1).next = 'more';
+  return list;
+}
+
+// isCurrent reports whether the newest version is still the one on the page, without loading its value.
+async function isCurrent() {
+  if (!versions[0]?.kv) return false;
+  const { kvs = [] } = await call('KV/Range', { keyspace, key: btoa(key), keysOnly: true, revision });
+  return kvs[0]?.modRevision === versions[0].revision;
+}
+
+let wantsOlder = false;
+
+const loadVersions = poll(async () => {
+  if (!key) return;
+  if (!await isCurrent()) {
+    const list = await readVersions(historical ? String(BigInt(revision) + 1n) : undefined);
+    if (!list.length || list[0].revision !== versions[0]?.revision) {
+      versions = list;
+      newer = 0;
+      older = Math.min(1, list.length - 1);
+      showVersions();
+    }
+  }
+  if (wantsOlder && versions.length) {
+    const oldest = versions.at(-1);
+    versions.push(...await readVersions(oldest.revision));
+    oldest.next = 'collected'; // This matters only if the versions have been collected meanwhile.
+    wantsOlder = false;
+    showVersions();
+  }
 });
 
-// show renders the version table and the diff between the two selected versions.
-function show() {
-  const a = versions[Math.max(older, newer)], b = versions[Math.min(older, newer)], lines = v => v.deleted ? [] : prettyJSON(decodeBytes(v.kv.value, maxValueBytes)).split('\n').slice(0, 500);
-  const latest = versions[0], when = v => formatTimestamp(+v.writtenMs);
-  render($('#about'), latest.deleted ? `Deleted ${when(latest)} UTC.` : `Written ${plural(+latest.kv.version, 'time')} since ${formatTimestamp(Number(BigInt(latest.kv.createRevision) >> logicalBits))} UTC.`);
-  render($('#what'), a === b ? when(b) : `From ${when(a)} to ${when(b)}`);
-  render($('.diff'), ...(a === b ? lines(b).map(l => [' ', l]) : diff(lines(a), lines(b))).map(([sign, l]) => {
-    const words = l.trimStart();
-    return el('span', { class: sign === '+' && 'new' }, sign + ' ' + l.slice(0, l.length - words.length), sign === ' ' ? words : el(sign === '+' ? 'ins' : 'del', {}, words));
-  }));
-  drawHistory();
-  const radio = (name, i, on) => { const r = el('input', { type: 'radio', name, value: i, 'aria-label': `${name} ${when(versions[i])}` }); r.checked = on; return r; };
-  $('#versions').replaceChildren(...versions.map((v, i) => el('tr', {}, el('td', {}, radio('from', i, i === older)), el('td', {}, radio('to', i, i === newer)),
-    el('td', { class: 'when' }, when(v)), el('td', {}, summarizeChange(v, versions[i + 1])), el('td', { class: 'n wide mono quiet' }, v.revision))));
-  render($('#older'), truncationNote);
+const when = v => formatTimestamp(+v.writtenMs);
+const valueOf = v => v.kv?.value ?? '';
+const sizeOf = v => atob(valueOf(v)).length;
+
+function describeKey({ deleted, kv, ...version }) {
+  if (deleted) return `Deleted ${when(version)} UTC.`;
+  const lease = kv.lease ? ` It is deleted when its lease ${kv.lease} ends.` : '';
+  return `Written ${plural(+kv.version, 'time')} since ${timeOf(kv.createRevision)} UTC. Revision ${kv.modRevision}.${lease}`;
 }
+
+function showVersions() {
+  $('#found').hidden = !versions.length;
+  $('#hint').hidden = versions.length > 0;
+  $('#edit').hidden = $('#delete').hidden = !versions[0]?.kv;
+  render($('#about'), versions.length ? describeKey(versions[0]) : '');
+  if (!versions.length) {
+    render($('#hint'), 'There is no such key. ', el('a', { href: urlOf({ prefix: key }) }, 'List the keys that start with it'));
+    return;
+  }
+  const radio = (name, i, selected) => el('input', { type: 'radio', name, value: i, checked: i === selected && '', 'aria-label': `${name} ${when(versions[i])}` });
+  $('#versions').replaceChildren(...versions.map((v, i) => el('tr', {}, el('td', {}, radio('from', i, older)), el('td', {}, radio('to', i, newer)),
+    el('td', { class: 'when' }, when(v)), el('td', {}, summarizeChange(v, versions[i + 1])), el('td', { class: 'n wide mono quiet' }, v.revision))));
+  $('#older').hidden = versions.at(-1).next !== 'more';
+  $('#collected').hidden = versions.at(-1).next !== 'collected';
+  showValue();
+}
+
+function describeValue(v) {
+  if (v.deleted) return 'deleted';
+  const size = sizeOf(v);
+  return plural(size, 'byte') + (toText(Uint8Array.fromBase64(valueOf(v))) === undefined ? ', not text' : '');
+}
+
+// showValue shows the difference between the two selected versions, or the value if they are the same.
+function showValue() {
+  const a = versions[Math.max(older, newer)], b = versions[Math.min(older, newer)];
+  render($('#what'), a === b ? when(b) : `From ${when(a)} to ${when(b)}`);
+  render($('#size'), a === b ? describeValue(b) : `${describeValue(a)} → ${describeValue(b)}`);
+  $('#value').replaceChildren(...a === b ? valueView(valueOf(b)) : diffView(valueOf(a), valueOf(b)));
+  $('#download').hidden = !b.kv;
+  URL.revokeObjectURL($('#download').href);
+  $('#download').href = URL.createObjectURL(new Blob([Uint8Array.fromBase64(valueOf(b))], { type: 'application/octet-stream' }));
+  drawHistory();
+}
+
 $('#versions').addEventListener('change', e => {
   if (e.target.name === 'from') older = +e.target.value; else newer = +e.target.value;
-  const { name, value } = e.target;
-  show();
-  $(`#versions input[name=${name}][value="${value}"]`).focus();
+  showValue();
+});
+
+$('#older').addEventListener('click', () => {
+  wantsOlder = true;
+  loadVersions();
 });
 
 // drawHistory draws the key's writes on a time axis that ends at the time being viewed. It outlines
@@ -146,32 +227,34 @@ new ResizeObserver(() => versions.length && drawHistory()).observe($('#found'));
 function summarizeChange(v, before) {
   if (v.deleted) return 'deleted';
   if (+v.kv.version === 1) return 'created';
-  if (!before) return '';
-  const [a, b] = [before, v].map(u => fields(u.kv.value)), word = x => x === undefined ? 'none' : short(typeof x === 'string' ? x : JSON.stringify(x));
-  if (!a || !b) return v.kv.value === before.kv.value ? 'unchanged' : `${formatBytes(bytes(before))} → ${formatBytes(bytes(v))}`;
-  const names = [...new Set([...Object.keys(a), ...Object.keys(b)])].filter(n => JSON.stringify(a[n]) !== JSON.stringify(b[n]));
-  return names.slice(0, 3).map(n => `${short(n)} ${word(a[n])} → ${word(b[n])}`).join(', ') + (names.length > 3 ? `, and ${names.length - 3} more` : '') || 'unchanged';
+  if (!before?.kv) return '';
+  if (valueOf(v) === valueOf(before)) return v.kv.lease === before.kv.lease ? 'unchanged' : 'lease changed';
+  const [a, b] = [before, v].map(fieldsOf);
+  const names = a && b ? [...new Set([...a.keys(), ...b.keys()])].filter(name => a.get(name) !== b.get(name)) : [];
+  if (!names.length) return `changed, ${formatBytes(sizeOf(before))} → ${formatBytes(sizeOf(v))}`;
+  const short = (text = 'none') => printable(clip(text, 24));
+  const changes = names.slice(0, 3).map(name => short(a.get(name)) === short(b.get(name)) ? `${short(name)} changed` : `${short(name)} ${short(a.get(name))} → ${short(b.get(name))}`);
+  return changes.join(', ') + (names.length > 3 ? `, and ${names.length - 3} more` : '');
 }
-const bytes = v => atob(v.kv.value ?? '').length, short = text => printable(text.length > 24 ? text.slice(0, 23) + '…' : text);
 
-// fields parses a value as a JSON object. It returns undefined if the value is not one.
-function fields(value) {
+// fieldsOf maps the fields of a JSON object to their JSON texts. It returns undefined for other values.
+function fieldsOf(version) {
   try {
-    const v = JSON.parse(decodeBytes(value, maxValueBytes));
-    return v && typeof v === 'object' && !Array.isArray(v) ? v : undefined;
-  } catch { return undefined; }
+    const object = parseJSON(valueOf(version));
+    return Object.getPrototypeOf(object) === Object.prototype ? new Map(Object.entries(object).map(([name, value]) => [name, JSON.stringify(value)])) : undefined;
+  } catch {
+    return undefined;
+  }
 }
 
-// diff compares two arrays of lines by their longest common subsequence. It returns [sign, line]
-// pairs, where the sign is ' ' for a common line, '−' for a line only in p and '+' for one only in
-// q.
-function diff(p, q) {
-  const lcs = Array.from({ length: p.length + 1 }, () => new Uint16Array(q.length + 1)), out = [];
-  for (let i = p.length - 1; i >= 0; i--) for (let j = q.length - 1; j >= 0; j--) lcs[i][j] = p[i] === q[j] ? lcs[i + 1][j + 1] + 1 : Math.max(lcs[i + 1][j], lcs[i][j + 1]);
-  for (let i = 0, j = 0; i < p.length || j < q.length;) {
-    if (i < p.length && j < q.length && p[i] === q[j]) { out.push([' ', p[i++]]); j++; }
-    else if (j === q.length || i < p.length && lcs[i + 1][j] >= lcs[i][j + 1]) out.push(['−', p[i++]]);
-    else out.push(['+', q[j++]]);
-  }
-  return out;
+// ---- Changes ---------------------------------------------------------------------------------------------------------
+
+function refresh() {
+  loadKeys();
+  loadVersions();
 }
+
+$('#changes').hidden = historical;
+$('#create').addEventListener('click', () => createKey(keyspace, key && !versions[0]?.kv ? key : prefix, created => { location.href = urlOf({ key: created }); }));
+$('#edit').addEventListener('click', () => editKey(keyspace, versions[0].kv, refresh));
+$('#delete').addEventListener('click', () => deleteKey(keyspace, versions[0].kv, refresh));

@@ -1,7 +1,7 @@
 // Live view of a topic's events as they fall due, through server-sent events. The stream is open
 // only while the user is watching and the tab is visible, because a browser allows only a few
 // connections to a node, shared by all its tabs.
-import { $, el, formatExact, render, now, decodeBytes, printable } from './words.js';
+import { $, clip, el, formatExact, render, now, decodeBytes, printable } from './words.js';
 
 // The view shows the latest maxRows events, and at most maxPayloadLength characters of each
 // payload.
@@ -13,7 +13,7 @@ export function live(topic) {
   let stream, reconnectTimer, since, watching = false, lastEventID = '', events = [];
   const show = () => render($('#live tbody'), ...(events.length ? events : [null]).map(e => e
     ? el('tr', { 'data-id': e.id }, el('td', { class: 'due' }, formatExact(e.due_ms)), el('td', { class: 'mono' }, el('bdi', {}, printable(e.message_id ?? `${e.partition}/${e.position}`))),
-      el('td', { class: 'wide mono quiet' }, el('bdi', {}, e.payload_base64 ? decodeBytes(e.payload_base64, maxPayloadLength) : printable((e.payload ?? '').slice(0, maxPayloadLength)))))
+      el('td', { class: 'wide mono quiet' }, el('bdi', {}, e.payload_base64 ? decodeBytes(e.payload_base64, maxPayloadLength) : printable(clip(e.payload ?? '', maxPayloadLength)))))
     : el('tr', {}, el('td', { colspan: 3, class: 'quiet' }, 'No events have fallen due since you started watching.'))));
   // reconnect closes the stream and, if the view is active, reopens it after the last event
   // received.
@@ -31,7 +31,11 @@ export function live(topic) {
       show();
     };
     // The browser reconnects automatically after a network error, but not after an error response.
-    stream.onerror = () => { if (stream?.readyState === EventSource.CLOSED) reconnectTimer = setTimeout(reconnect, 2000); };
+    stream.onerror = () => {
+      $('#live-broken').hidden = false;
+      if (stream?.readyState === EventSource.CLOSED) reconnectTimer = setTimeout(reconnect, 2000);
+    };
+    stream.onopen = () => { $('#live-broken').hidden = true; };
   };
   button.addEventListener('click', () => {
     watching = !watching;

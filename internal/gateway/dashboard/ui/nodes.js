@@ -1,7 +1,7 @@
 // The nodes page. It shows the state of each node, whether any range is under-replicated, which
 // range holds a given key and why it is placed where it is, the placement operators in progress,
 // and the largest ranges.
-import { call, poll, overview, Failure } from './api.js';
+import { call, poll, overview, lastOverview, Failure } from './api.js';
 import { splitPage, listKeyspaces, pager, pageSize } from './pages.js';
 import { meter } from './timeline.js';
 import { $, el, render, describeBackup, int, plural, now, formatBytes, formatDuration, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
@@ -9,11 +9,17 @@ import { $, el, render, describeBackup, int, plural, now, formatBytes, formatDur
 // topN is the number of largest ranges, and of placement operators, that the page lists.
 const topN = 10;
 
-const downStates = { suspect: 'Unresponsive', down: 'Down: its replicas move to other nodes' };
+const downStates = { suspect: 'Unresponsive', down: 'Down', draining: 'Draining, but unresponsive', drained: 'Drained, and unresponsive' };
 
 poll(async () => {
-  const { status: s, nodes = [] } = await overview();
-  if (!nodes.length) { render($('#up'), 'Node information is unavailable'); return; }
+  const { status: s, nodes = [], problems = [] } = await overview(), ofCluster = problems.filter(p => !p.topic);
+  $('#problems').hidden = !ofCluster.length;
+  render($('#problems'), ...ofCluster.map(p => el('li', {}, el('span', { class: 'kind fail' }, 'Problem'), el('p', {}, p.text.split('; ').map(sentence).join(' ')))));
+  if (!nodes.length) {
+    render($('#up'), 'Node information is unavailable');
+    render($('#about'));
+    return;
+  }
   const up = s.nodesAlive ?? 0, all = s.nodesTotal, versions = [...new Set(nodes.map(n => n.node.version))];
   oracleNodeID = s.oracleNodeId;
   render($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${plural(+all, 'node')} ${up === 1 ? 'is' : 'are'} up`);
@@ -40,7 +46,7 @@ const loadNodes = poll(async () => {
     const used = Math.round(100 * (1 - n.freeBytes / n.diskBytes));
     return el('tr', { 'data-id': n.nodeId, id: 'node-' + n.nodeId },
       el('td', {}, el('b', {}, n.nodeId), n.locality ? el('span', { class: 'quiet' }, ' ' + n.locality) : ''), el('td', { class: 'wide mono' }, n.address),
-      el('td', { class: n.alive ? '' : 'fail' }, downStates[n.state] ?? sentence(n.state).slice(0, -1), n.nodeId === oracleNodeID ? ', runs the timestamp oracle' : ''),
+      el('td', { class: n.alive ? '' : 'fail' }, (!n.alive && downStates[n.state]) || sentence(n.state).slice(0, -1), n.nodeId === oracleNodeID ? ', runs the timestamp oracle' : ''),
       el('td', { class: 'n' }, n.alive ? int(n.leaders ?? 0) : '–'), el('td', { class: 'n wide' }, int(n.ranges ?? 0)), el('td', { class: 'n wide' }, formatBytes(n.bytes)),
       el('td', { class: 'n', title: formatBytes(n.freeBytes) + ' free' }, ...(n.alive && +n.diskBytes ? [meter(used), used + ' %'] : ['–'])));
   }));
@@ -64,7 +70,13 @@ function describeSpan(r) {
 }
 const owner = r => r.topic ? el('span', {}, 'topic ', topicLink(r.topic)) : 'keyspace ' + printable(r.keyspace ?? '');
 
-const states = { up: 'Up', no_leader: 'No leader', below_target: 'Under-replicated' };
+function describeRangeState({ state, replicas = [], targetReplicas }) {
+  if (state !== 'below_target') return { up: 'Up', no_leader: 'No leader' }[state] ?? state;
+  const isDown = id => lastOverview.nodes?.some(({ node }) => node.nodeId === id && !node.alive);
+  const copies = replicas.filter(id => !isDown(id)).length;
+  return copies < targetReplicas ? `${copies} of ${targetReplicas} copies` : 'Under-replicated';
+}
+
 const ids = new URLSearchParams(location.search).getAll('range'); // set by links in problem descriptions
 
 // The table lists the ranges given in the URL, if there are any. Otherwise it lists the largest
@@ -76,7 +88,7 @@ const loadRanges = poll(async () => {
   const { ranges = [], next } = await call('Cluster/Ranges', ids.length ? { rangeIds: ids } : byKey ? { page: rangePager.from, limit: pageSize } : { largest: topN });
   render($('#which'), ids.length ? 'affected by the problem' : byKey ? 'in key order' : 'largest first');
   render($('#ranges tbody'), ...ranges.slice(0, pageSize).map(r => el('tr', { 'data-id': r.rangeId },
-    el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, describeSpan(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, states[r.state] ?? r.state),
+    el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, describeSpan(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, describeRangeState(r)),
     el('td', { class: 'n' }, formatBytes(r.bytes)), el('td', { class: 'n wide' }, int(r.opsPerS ?? 0)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
   rangePager.show(next);
   $('#order').hidden = ids.length > 0 || !byKey && ranges.length < topN;

@@ -2,17 +2,26 @@
 // past and the next hour, the topics and the nodes. This data comes from a single Overview response,
 // which the node caches for all viewers.
 import { call, poll, overview } from './api.js';
-import { confirmAction } from './ask.js';
 import { formatCount } from './backlog.js';
 import { toBar } from './events.js';
 import { groupLink, groupURL, queueGroup, queueLink } from './links.js';
+import { confirmPause } from './pause.js';
 import { Timeline, sparkline, lineChart, meter } from './timeline.js';
 import { $, $$, el, render, describeBackup, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, DAY } from './words.js';
 
 let latest = {}; // the latest Overview response
 
-// hasNoKeys reports whether the default keyspace is empty.
-const hasNoKeys = () => fetch('/v1/kv/default/?limit=1').then(async a => a.ok && await a.text() === '', () => false);
+// hasNoKeys reports whether the default keyspace is empty, and the only one.
+async function hasNoKeys() {
+  try {
+    const { kvs } = await call('KV/Range', { prefix: true, limit: 1, keysOnly: true });
+    if (kvs) return false;
+    const { keyspaces = [] } = await call('Keyspaces/List', { limit: 3 });
+    return keyspaces.every(k => ['default', 'system'].includes(k.name));
+  } catch {
+    return false;
+  }
+}
 
 // isUncounted reports whether the node is still counting a topic's events, or has failed to.
 const isUncounted = t => t.pending?.estimated && !+t.pending.count;
@@ -44,7 +53,11 @@ const load = poll(async () => {
   const { advice = [] } = latest.status;
   $('#advice').hidden = !advice.length;
   render($('#advice'), advice.slice(0, maxAdvice).map(sentence).join(' '));
-  if (!nodes.length) return; // the node list is unavailable, so keep showing the previous data
+  if (!nodes.length) { // The previous data would show nodes as up that may be down.
+    $('#failing').hidden = $('#now').hidden = $('#details').hidden = true;
+    render($('#still'), missing.map(sentence).join(' '));
+    return;
+  }
   $('#failing').hidden = !failingGroups.length;
   render($('#new-dead'), newDead ? 'jobs have died in the last 24 hours' : '');
   render($('#failing tbody'), ...failingGroups.map(failingRow));
@@ -98,7 +111,7 @@ function problemRow(p) {
   const [kind, colour] = isIdle ? ['Idle', 'quiet'] : states[g.state], reason = p.text.slice(`group ${g.group} of topic ${g.topic}`.length);
   const subject = g.group === queueGroup ? ['Queue ', queueLink(g.topic)] : ['Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic)];
   return line(g.topic + '/' + g.group, kind, colour,
-    [el('b', {}, ...subject, sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],
+    [el('b', {}, ...subject, sentence(reason)), ` ${plural(+g.lag, g.group === queueGroup ? 'job' : 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],
     ...(kind === 'Paused' ? [el('button', { type: 'button', 'data-topic': g.topic, 'data-group': g.group }, 'Resume…')] : []));
 }
 
@@ -114,7 +127,10 @@ function withLinks(text, p) {
   });
 }
 
-const rate = n => n < 10 && n % 1 ? n.toFixed(1) : int(n);
+function rate(n) {
+  if (n > 0 && n < 0.1) return '<0.1';
+  return n < 10 && n % 1 ? n.toFixed(1) : int(n);
+}
 
 function renderMetric(f, points) {
   const name = $('.quiet', f).textContent, seconds = f.dataset.metric.endsWith('_seconds'), last = points.at(-1);
@@ -160,20 +176,18 @@ function nodeRow({ node: n }) {
 
 $('#problems').addEventListener('click', e => {
   const { topic, group } = e.target.closest('button')?.dataset ?? {};
-  if (!group) return;
-  confirmAction({
-    title: `Resume group ${group}?`, text: `Its members will receive the backlog of ${topic} as fast as they can process it.`, verb: 'Resume',
-    async work() {
-      await call('Groups/Alter', { topic, group, policy: { paused: false } });
-      load();
-      return `Resumed group ${group}.`;
-    },
-  });
+  if (group) confirmPause(topic, group, false, load);
 });
 
 for (const b of $$('.command button')) {
   b.addEventListener('click', async () => {
-    await navigator.clipboard?.writeText(b.previousElementSibling.textContent);
-    b.textContent = 'Copied';
+    const command = b.previousElementSibling;
+    try {
+      await navigator.clipboard.writeText(command.textContent);
+      b.textContent = 'Copied';
+    } catch { // Browsers offer the clipboard only over HTTPS or on localhost.
+      getSelection().selectAllChildren(command);
+      b.textContent = 'Selected';
+    }
   });
 }

@@ -45,7 +45,7 @@ const loadCounts = poll(() => Promise.all(names.map(async name => {
     cells.set(name, noteCells(e.message));
   }
   show();
-})));
+})), { scanNote: $('#counts-time') });
 
 const pages = pager($('#more'), () => loadNames());
 const loadNames = poll(async () => {

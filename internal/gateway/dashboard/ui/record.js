@@ -31,8 +31,8 @@ const stateNames = { snoozed: 'waiting', finished: 'outcome unknown' };
 export const stateName = state => stateNames[state] ?? state;
 
 // statusBadge shows a job's status, or a job's state in a list.
-export function statusBadge({ status, cancelling }) {
-  const name = cancelling && isUnfinished(status) ? 'cancelling' : status;
+export function statusBadge({ status, cancelling, expired }) {
+  const plain = expired ? 'expired' : status, name = cancelling && isUnfinished(status) ? 'cancelling' : plain;
   return el('span', { class: 'badge', 'data-state': name }, stateName(name));
 }
 
@@ -111,7 +111,7 @@ export async function loadRecords(request) {
 // findJobs returns references to the jobs with an ID, or else with a place such as 3/1797834319439-0.
 // Jobs with different ordering keys can share an ID. The first is the latest, and has a status.
 export async function findJobs(topic, group, text) {
-  const withStatus = (event, record) => ({ ...event, status: statusOf(record), cancelling: record.cancelling });
+  const withStatus = (event, record) => ({ ...event, status: statusOf(record), cancelling: record.cancelling, expired: record.expired });
   const { record, matches = [] } = await describe({ topic, group, event: { messageId: text }, anyOrderingKey: true });
   const named = matches.map(match => ({ ...match, messageId: text }));
   if (named.length) return named.with(0, withStatus(named[0], record));

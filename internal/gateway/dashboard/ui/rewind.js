@@ -2,9 +2,10 @@
 // would discard. The job is the one of job.js.
 import { call, Failure } from './api.js';
 import { confirmAction, explain } from './ask.js';
+import { describeCall } from './history.js';
 import { readJob } from './record.js';
 import { countDead } from './steps.js';
-import { el, formatClock, formatDate, formatDuration, plural, printable, year } from './words.js';
+import { el, formatClock, formatDate, formatSetting, plural, printable, year } from './words.js';
 
 const rewindableStates = ['dead', 'backoff', 'snoozed', 'ready'];
 
@@ -40,7 +41,7 @@ const refusals = {
 
 function refusal({ reason, calls = [] }) {
   const [problem, remedy] = refusals[reason] ?? [`the node has left the job alone, with the reason ${reason}`];
-  return new Failure(calls.length ? `${problem}: ${printable(calls.join(', '))}` : problem, remedy, reason);
+  return new Failure(calls.length ? `${problem}: ${calls.map(describeCall).join(', ')}` : problem, remedy, reason);
 }
 
 // change rewinds the job, or with dryRun only plans that. Its result has `left` if the node refuses.
@@ -81,14 +82,14 @@ function describeDiscarded(discarded) {
   if (!discarded.length) return [el('p', {}, 'No other step, transaction, timer or list of children is discarded.')];
   return [
     el('p', {}, `This discards ${plural(discarded.length, 'call')}. Nothing is undone, and a discarded call runs again if the workflow reaches it.`),
-    el('ul', { class: 'mono', tabindex: 0, 'aria-label': 'Discarded calls' }, ...discarded.map(name => el('li', {}, el('bdi', {}, printable(name))))),
+    el('ul', { class: 'mono', tabindex: 0, 'aria-label': 'Discarded calls' }, ...discarded.map(name => el('li', {}, el('bdi', {}, describeCall(name))))),
   ];
 }
 
 function describeTimer({ call: name, durationMs, endMs }) {
   const end = `${formatDate(+endMs)} ${year(+endMs)}, ${formatClock(+endMs)} UTC`;
-  return el('p', {}, 'The timer ', el('bdi', { class: 'mono' }, printable(name)), ' ', el('strong', {}, 'starts again'),
-    `. Its ${formatDuration(+durationMs)} then end on ${end} or later, unless the code states a fixed time.`);
+  return el('p', {}, name.startsWith('receive ') ? 'The timeout of the ' : 'The ', el('bdi', {}, describeCall(name)), ' ', el('strong', {}, 'starts again'),
+    `. It lasts ${formatSetting(+durationMs)}, and then ends on ${end} or later, unless the code states a fixed time.`);
 }
 
 // maxShownTimers keeps the buttons in view if a rewind discards a long loop.
@@ -103,7 +104,7 @@ function describeTimers(timers) {
 function confirmRewind(job, row, { discarded, timers }, refresh) {
   const sentences = [
     'The workflow goes back to this call, and runs now.',
-    job.rows.some(other => other.state === 'received') && 'The signals of discarded receives become unread.',
+    job.rows.some(other => other.state === 'received') && 'The signals of discarded waits become unread.',
     countDead(row.children) && 'It reads the results of the failed children again, so retry the dead ones first.',
   ];
   confirmAction({

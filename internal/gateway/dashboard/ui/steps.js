@@ -2,7 +2,7 @@
 import { prettyJSON } from './events.js';
 import { jobURL, queueGroup } from './links.js';
 import { isUnfinished, isWork, stateName } from './record.js';
-import { el, svg, fact, formatElapsed, formatUTC, int, now, plural, printable, SECOND } from './words.js';
+import { clip, el, svg, fact, formatElapsed, formatUTC, int, now, plural, printable, SECOND } from './words.js';
 
 // A row shows foldedChildren of its children until the user expands it.
 const foldedChildren = 5;
@@ -103,7 +103,7 @@ function stateText({ state, attempts, children }) {
 
 const line = (axis, row, title) => el('div', { class: 'step', 'data-state': countDead(row.children) ? 'dead' : row.state },
   el('p', { class: 'title' }, ...title),
-  el('p', { class: 'outcome' }, el('span', {}, stateText(row)), ' ', el('bdi', { class: 'mono quiet' }, (row.text ?? '').slice(0, maxPreviewLength))),
+  el('p', { class: 'outcome' }, el('span', {}, stateText(row)), ' ', el('bdi', { class: 'mono quiet' }, clip(row.text ?? '', maxPreviewLength))),
   axis.track(row),
   el('p', { class: 'took' }, row.open || row.end ? formatElapsed(axis.endOf(row) - row.at) : ''));
 

@@ -9,7 +9,7 @@ import { splitPage, pager } from './pages.js';
 import { readJob } from './record.js';
 import { listSchedules } from './schedules.js';
 import { Timeline } from './timeline.js';
-import { $, el, fact, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, decodeBytes, toBase64, printable, now, pageURL, parseTime, DAY } from './words.js';
+import { $, el, fact, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, formatSetting, formatTimestamp, decodeBytes, toBase64, printable, now, pageURL, parseTime } from './words.js';
 
 const topic = new URLSearchParams(location.search).get('name') ?? '';
 $('#up').href = pageURL('/ui/topics');
@@ -20,9 +20,7 @@ $('#name').textContent = printable(topic);
 poll(overview);
 live(topic);
 
-// The page lists up to maxRows events, and shows up to maxPayloadBytes of the selected event's
-// payload.
-const maxRows = 12, maxPayloadBytes = 64 << 10, groupsPerPage = 20;
+const maxRows = 12, groupsPerPage = 20;
 
 const chart = new Timeline($('.timeline'), {
   count: (from, to, step) => countEvents(topic, from, to, step),
@@ -34,7 +32,7 @@ let range = null; // due-time interval of the listed events; null lists the next
 poll(requireFound(async () => {
   const [{ topic: t }, { counts = [] }] = await Promise.all([call('Events/DescribeTopic', { name: topic }), call('Events/Count', { topic })]);
   const n = +(counts[0]?.count ?? 0);
-  render($('#about'), `${counts[0]?.estimated ? 'About ' : ''}${plural(n, 'pending event')}. ${+t.retentionMs ? `Events are retained for ${formatDuration(+t.retentionMs)} after they fall due.` : 'Events are retained indefinitely.'}`);
+  render($('#about'), `${counts[0]?.estimated ? 'About ' : ''}${plural(n, 'pending event')}. ${+t.retentionMs ? `Events are retained for ${formatSetting(+t.retentionMs)} after they fall due.` : 'Events are retained indefinitely.'}`);
 }));
 
 const loadChart = poll(requireFound(() => chart.load()));
@@ -56,7 +54,7 @@ const loadEvents = poll(requireFound(async () => {
   render($('#many'), events.length === maxRows ? `the first ${maxRows}` : '');
   listed = new Map(events.map(e => [formatPlace(e), e]));
   render($('#due tbody'), ...events.map(e => el('tr', { class: 'pick', 'data-id': formatPlace(e), 'aria-current': formatPlace(e) === chosen?.id && 'true' },
-    el('td', {}, (Math.floor(e.position.dueMs / DAY) === Math.floor(now() / DAY) ? '' : formatDate(+e.position.dueMs) + ' ') + formatExact(+e.position.dueMs)),
+    el('td', {}, formatTimestamp(+e.position.dueMs)),
     el('td', {}, el('button', { class: 'plain mono', type: 'button' }, el('bdi', {}, eventName(e)))),
     el('td', { class: 'wide mono' }, el('bdi', {}, decodeBytes(e.orderingKey, 200))), el('td', { class: 'wide mono quiet' }, el('bdi', {}, decodeBytes(e.payload, 200))))));
   if (!events.length) render($('#due tbody'), el('tr', {}, el('td', { colspan: 4, class: 'quiet' }, requested ? 'No events are due in this interval.' : 'There are no pending events. Publish one: almanac event publish TOPIC PAYLOAD --in 10s')));
@@ -115,10 +113,10 @@ const loadEvent = poll(async () => {
   render(side,
     el('h2', {}, el('bdi', {}, eventName(e))),
     el('p', {}, `${formatDate(due)} ${year(due)} ${formatExact(due)} UTC`, el('br'), el('span', { class: 'quiet' }, e.state === 'EVENT_STATE_CANCELLED' ? 'cancelled' : e.state === 'EVENT_STATE_SKIPPED' ? 'skipped' : pending ? 'in ' + formatDuration(due - now()) : formatDuration(now() - due) + ' ago')),
-    e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Ordering key', bytes(decodeBytes(e.orderingKey, maxPayloadBytes))) : []),
+    e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Ordering key', bytes(decodeBytes(e.orderingKey))) : []),
       ...(e.onlyIf ? fact('Only if', e.onlyIf.compares ? bytes(e.onlyIf.compares.map(condition).join(' and ')) : 'a condition on keys that you do not have permission to read') : []),
-      ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, printable(h.name)), bytes(decodeBytes(h.value, maxPayloadBytes))))) : '',
-    el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, prettyJSON(decodeBytes(e.payload, maxPayloadBytes)) || 'no payload'),
+      ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, printable(h.name)), bytes(decodeBytes(h.value))))) : '',
+    el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, prettyJSON(decodeBytes(e.payload)) || 'no payload'),
     el('div', {}, el('h3', {}, 'State in each group'), groups.length
       ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), link(jobURL(topic, g.group, e), outcome(g)))))
       : el('p', { class: 'quiet' }, 'The topic has no groups.')));
@@ -158,7 +156,7 @@ listSchedules(topic);
 const refresh = () => { loadChart(); loadEvents(); loadEvent(); };
 
 const resultMessages = {
-  CANCELLED: 'Cancelled. It will not be delivered.', WITHDRAWN: 'Cancelled after it fell due, but before any delivery.', HANDED_OUT: 'The event was already due, and a subscriber may have received it.',
+  CANCELLED: 'Cancelled. It will not be delivered.', WITHDRAWN: 'Cancelled after it fell due, but before any delivery.', HANDED_OUT: 'Cancelled after it fell due, so a subscriber may already have processed it.',
   ALREADY_CANCELLED: 'The event was already cancelled.', NOT_FOUND: 'The event no longer exists.', MOVED: 'Rescheduled.', ALREADY_DUE: 'The event is already due, so it was not rescheduled.',
 };
 const reportResult = change => { refresh(); return resultMessages[change.answer.replace('EVENT_ANSWER_', '')]; };
@@ -172,7 +170,7 @@ $('#publish').addEventListener('click', () => confirmAction({
     const { results: [r] } = await call('Events/Publish', { topic, events: [{ payload: toBase64(f.Payload), messageId: f['Message ID'], delayMs }] });
     if (r.error) throw new Failure(r.error.message, r.error.remedy);
     refresh();
-    return r.duplicate ? 'Nothing was published: the message ID is already in use.' : `Published, due at ${formatExact(+r.position.dueMs)} UTC.`;
+    return r.duplicate ? 'Nothing was published: the message ID is already in use.' : `Published, due at ${formatTimestamp(+r.position.dueMs)} UTC.`;
   },
 }));
 
@@ -213,16 +211,23 @@ $('#again').addEventListener('click', () => {
 
 $('#cancel').addEventListener('click', async () => {
   const [fromMs, toMs] = range, filter = { fromMs, toMs };
-  const cancel = async dryRun => (await callStream('Events/CancelWhere', { topic, filter, dryRun }, null)).reduce((n, part) => n + +(part.cancelled ?? 0), 0);
+  const cancel = async dryRun => {
+    const parts = await callStream('Events/CancelWhere', { topic, filter, dryRun }, null);
+    const sum = field => parts.reduce((n, part) => n + +(part[field] ?? 0), 0);
+    return { count: sum('cancelled') + sum('withdrawn') + sum('handedOut'), late: sum('handedOut') };
+  };
   let events;
   try {
-    events = plural(await cancel(true), 'event');
+    events = plural((await cancel(true)).count, 'event');
   } catch (e) {
     if (e instanceof Failure) { toast(e.message); return; }
     throw e;
   }
   confirmAction({
     title: `Cancel ${events}?`, text: `This cancels all pending events of ${printable(topic)} that are due ${formatInterval(fromMs, toMs)}. No group will receive them. This cannot be undone.`, verb: 'Cancel ' + events, danger: true,
-    async work() { const n = await cancel(false); refresh(); return `Cancelled ${plural(n, 'event')}.`; },
+    async work() {
+      const { count, late } = await cancel(false).finally(refresh);
+      return `Cancelled ${plural(count, 'event')}.` + (late ? ` Subscribers may already have received ${int(late)} of them.` : '');
+    },
   });
 });

@@ -1,7 +1,7 @@
 // The topics page lists all topics, sorted by name.
 import { call, poll, overview } from './api.js';
 import { splitPage, pager, pageSize } from './pages.js';
-import { $, el, render, int, plural, formatDuration, formatBytes, topicLink } from './words.js';
+import { $, el, render, int, plural, formatSetting, formatBytes, topicLink } from './words.js';
 
 poll(overview);
 
@@ -12,7 +12,7 @@ const loadTopics = poll(async () => {
   render($('#count'), contains ? plural(+total, 'match', 'matches') : total ? plural(+total, 'topic') : 'There are no topics. Create one: almanac topic create reminders');
   render($('#topics'), ...shown.map(t => el('tr', { 'data-id': t.name },
     el('td', { class: 'name' }, topicLink(t.name)), el('td', { class: 'n' }, formatBytes(t.bytes)), el('td', { class: 'n wide' }, int(t.partitions)),
-    el('td', { class: 'n wide' }, int(t.replicas)), el('td', { class: 'n' }, +t.retentionMs ? formatDuration(+t.retentionMs) : 'unlimited'))));
+    el('td', { class: 'n wide' }, int(t.replicas)), el('td', { class: 'n' }, +t.retentionMs ? formatSetting(+t.retentionMs) : 'unlimited'))));
   topicPager.show(next);
 });
 $('#find').addEventListener('input', () => { topicPager.restart(); loadTopics(); });

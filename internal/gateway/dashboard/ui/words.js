@@ -58,8 +58,11 @@ export const formatDate = t => { const d = new Date(t); return days[d.getUTCDay(
 export const year = t => new Date(t).getUTCFullYear();
 export const formatExact = t => formatClock(t, true) + '.' + String(t % SECOND).padStart(3, '0');
 
-// formatTimestamp formats a time, and includes the date unless it is today.
-export const formatTimestamp = ms => (Math.floor(ms / DAY) === Math.floor(now() / DAY) ? '' : formatDate(ms) + ' ') + formatExact(ms);
+// formatTimestamp formats a time. It includes the date and the year unless they are the current ones.
+export function formatTimestamp(ms) {
+  if (Math.floor(ms / DAY) === Math.floor(now() / DAY)) return formatExact(ms);
+  return `${formatDate(ms)} ${year(ms) === year(now()) ? '' : year(ms) + ' '}${formatExact(ms)}`;
+}
 
 // formatUTC is like formatTimestamp, but names the time zone. It returns '' for a missing time.
 export const formatUTC = ms => +ms ? formatTimestamp(+ms) + ' UTC' : '';
@@ -67,7 +70,7 @@ export const formatUTC = ms => +ms ? formatTimestamp(+ms) + ' UTC' : '';
 // int formats a number as an integer with thousands separators. plural adds a noun in the matching
 // form, as in "1 event" and "2 events".
 export const int = n => Math.round(n).toLocaleString('en');
-export const plural = (n, one, many = one + 's') => int(n) + ' ' + (n === 1 ? one : many);
+export const plural = (n, one, many = one + 's') => int(n) + ' ' + (+n === 1 ? one : many);
 
 export function formatDuration(ms) {
   if (ms < SECOND) return Math.max(0, Math.round(ms)) + ' ms';
@@ -76,6 +79,12 @@ export function formatDuration(ms) {
   if (ms < DAY) return Math.floor(ms / HOUR) + ' h ' + Math.floor(ms % HOUR / MINUTE) + ' min';
   const count = +(ms / DAY).toFixed(ms < 10 * DAY ? 1 : 0);
   return count.toLocaleString('en') + (count === 1 ? ' day' : ' days');
+}
+
+// formatSetting formats a configured duration. Unlike formatDuration, it never rounds.
+export function formatSetting(ms) {
+  const [size, unit] = [[DAY, 'day'], [HOUR, 'h'], [MINUTE, 'min'], [SECOND, 's'], [1, 'ms']].find(([size]) => ms % size === 0);
+  return size === DAY ? plural(ms / size, unit) : `${int(ms / size)} ${unit}`;
 }
 
 // formatElapsed is like formatDuration, but more precise for the durations that steps usually have.
@@ -127,26 +136,42 @@ export const sentence = text => text && text[0].toUpperCase() + text.slice(1) + 
 // direction of the surrounding text. It keeps newlines and tabs.
 export const printable = text => text.replace(/[\p{Bidi_Control}\u2028\u2029]|(?![\n\t])\p{Cc}/gu, c => '\\u' + c.codePointAt(0).toString(16).padStart(4, '0'));
 
+// clip shortens a text to about maxLength characters, and marks the cut.
+export const clip = (text, maxLength) => text.length > maxLength ? text.slice(0, maxLength).replace(/\p{Surrogate}$/u, '') + '…' : text;
+
 // toBase64 returns the UTF-8 bytes of text in base64, which is how the API encodes bytes in JSON.
-export const toBase64 = text => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
+export const toBase64 = text => new TextEncoder().encode(text).toBase64();
+
+// toText returns the text in a Uint8Array, or undefined if it is not UTF-8. If isPart is set, the
+// bytes may end inside a character.
+export function toText(bytes, isPart = false) {
+  try {
+    return new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isPart });
+  } catch {
+    return undefined;
+  }
+}
+
+// toHex formats a Uint8Array as lines of 16 bytes.
+export const toHex = bytes => bytes.toHex().replace(/.{1,32}/g, line => line.match(/../g).join(' ') + '\n').trimEnd();
+
+// hexForm shows bytes on one line, in a form that decodeBytes never returns for a text.
+export const hexForm = bytes => `⟨hex ${toHex(bytes).replaceAll('\n', ' ')}⟩`;
 
 // decodeBytes converts up to maxBytes of base64-encoded user data to printable text. Data that is
 // not valid UTF-8 is shown in hexadecimal.
 export function decodeBytes(base64 = '', maxBytes = Infinity) {
-  const raw = atob(base64), part = Uint8Array.from(raw.slice(0, maxBytes), c => c.charCodeAt(0)), more = raw.length > part.length;
-  try {
-    return printable(new TextDecoder('utf-8', { fatal: true }).decode(part, { stream: more })) + (more ? '…' : '');
-  } catch {
-    return '0x' + [...part].map(b => b.toString(16).padStart(2, '0')).join('') + (more ? '…' : '');
-  }
+  const bytes = Uint8Array.fromBase64(base64), part = bytes.subarray(0, maxBytes), isPart = part.length < bytes.length;
+  const text = toText(part, isPart);
+  return (text === undefined ? hexForm(part) : printable(text).replace(/^⟨(?=hex )/, '\\u27e8')) + (isPart ? '…' : '');
 }
 
-// parseJSON parses base64-encoded JSON. If the browser supports it, an integer that JavaScript would
-// round keeps its digits for JSON.stringify.
+// parseJSON parses base64-encoded JSON. A number that JavaScript would round keeps its digits for
+// JSON.stringify.
 export function parseJSON(base64) {
-  const text = new TextDecoder().decode(Uint8Array.from(atob(base64), c => c.charCodeAt(0)));
-  const isRounded = value => typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER;
-  return JSON.parse(text, (_, value, context) => isRounded(value) && context ? JSON.rawJSON(context.source) : value);
+  const isRounded = (number, source) => Math.abs(number) > Number.MAX_SAFE_INTEGER || (source.length > 16 && String(number) !== source);
+  return JSON.parse(toText(Uint8Array.fromBase64(base64)),
+    (_, value, { source }) => typeof value === 'number' && isRounded(value, source) ? JSON.rawJSON(source) : value);
 }
 
 // pageURL returns the URL of a page with the given query parameters. It preserves the current
@@ -162,7 +187,7 @@ const tick = () => { const t = formatClock(now(), true); if ($('#clock').textCon
 tick();
 setInterval(() => document.hidden || tick(), SECOND / 4);
 document.addEventListener('keydown', e => {
-  if (e.key !== '/' || e.ctrlKey || e.metaKey || e.altKey || document.activeElement.tagName === 'INPUT' || !$('#jump').checkVisibility()) return;
+  if (e.key !== '/' || e.ctrlKey || e.metaKey || e.altKey || document.activeElement.matches('input, textarea, dialog *') || !$('#jump').checkVisibility()) return;
   e.preventDefault();
   $('#jump').focus();
 });
