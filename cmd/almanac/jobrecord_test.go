@@ -58,8 +58,8 @@ func (s *shell) wantJob(format string, patterns ...string) {
 func TestEventGetFollowsJobRecord(t *testing.T) {
 	t.Parallel()
 	s := recordShell(t)
-	s.wantJob("text", `\ngroups .*\n$`)
-	s.wantJob("json", `"groups":\[[^]]*\]}\n$`)
+	s.wantJob("text", `status +ready\nwaits because +no worker is connected\n$`)
+	s.wantJob("json", `"wait_reason":"no_worker",.*"attempts":\[\]`)
 
 	const name = "ok\x1b"
 	long := []byte(strings.Repeat("7", 100))
@@ -77,7 +77,8 @@ func TestEventGetFollowsJobRecord(t *testing.T) {
 	s.node().Advance(6 * 24 * time.Hour)
 	s.want(s.input("true\n", "event", "signal", "t", name, "-", "--id", "j").out, "sent\n")
 	s.want(s.ok("event", "signal", "t", name, "false", "--id", "j", "-o", "json"), `{"answer":"duplicate"}`+"\n")
-	s.wantJob("text", `status +\w+\nprogress`, `nap +slept`, `wait .* signalled .*\n.* signal .* true\n`)
+	s.wantJob("text", `status +\w+\n(waits because .*\n)?progress`, `nap +slept`,
+		`wait .* signalled .*\n.* signal .* true\n`)
 
 	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("42")})
 	s.wantFailure("event signal t other --id j", 1, "its job has ended")
@@ -85,6 +86,50 @@ func TestEventGetFollowsJobRecord(t *testing.T) {
 	s.expireEvent()
 	s.wantJob("text", `payload +x`, `status +succeeded`, `result +42`, `step +create`)
 	s.wantOutput("event list t --group g --state succeeded", `^t/0 \S+ id=j ended .* x\n$`)
+}
+
+func TestEventGetShowsAttempts(t *testing.T) {
+	t.Parallel()
+	s := recordShell(t)
+	ctx := s.t.Context()
+	events := almanacv1.NewEventsClient(s.node().Client().Conn())
+	received, err := events.Receive(ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", Member: "ada\x1b"})
+	if len(received.GetEvents()) != 1 {
+		t.Fatalf("received %v, %v", received, err)
+	}
+	s.wantJob("text", `ATTEMPT +STARTED +DURATION +WORKER +ERROR\nrunning +\w.* \d\S*s +"ada\\x1b" +-\n$`)
+	nack := &almanacv1.DeliveryUpdate{
+		Id: received.Events[0].Id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, DurationMs: 1,
+		Error: "boom\x1b\nat line 2",
+	}
+	_, err = events.UpdateDeliveries(ctx,
+		&almanacv1.UpdateDeliveriesRequest{Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{nack}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH})
+	s.wantJob("text", `\nfailed .*"ada\\x1b" +"boom.*\nsucceeded .* -\n$`)
+	s.wantJob("json", `"attempts":\[{"outcome":"failed","started_ms":\d{13},"ended_ms":\d{13},"worker":"ada\\u001b",`+
+		`"error":"boom\\u001b\\nat line 2"},{"outcome":"succeeded",`)
+}
+
+func TestEventGetShowsThatAJobHasExpired(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", "g")
+	s.ok("event", "publish", "t", "x", "--id", "j", "--header", "almanac-expires-ms=1000")
+	s.node().Advance(time.Minute)
+	s.ok("event", "publish", "t", "x", "--id", "next")
+	s.attempt()
+	poll.Until(t, time.Minute, "the expiry", func(context.Context) string {
+		out := s.ok("event", "get", "t", "--id", "j", "-o", "json")
+		if strings.Contains(out, `"expired":true`) {
+			return ""
+		}
+		return out
+	})
+	s.wantJob("text", `status +expired: it could not start in time`)
 }
 
 // expireEvent waits until retention has deleted the event of recordShell, which is six days old.

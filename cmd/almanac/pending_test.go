@@ -43,8 +43,9 @@ func TestListAndGetCommands(t *testing.T) {
 	}
 	s.ok("event", "subscribe", "t", "--group", "g", "--count", "1")
 	if out := s.ok("event", "get", "t", "--id", "b", "--key", "k", "-o", "json"); !strings.HasPrefix(out, b) ||
-		!strings.HasSuffix(out,
-			`"groups":[{"group":"g","state":"unsettled","failures":0,"since_ms":0,"until_ms":0,"next_ms":0}]}`+"\n") {
+		!strings.Contains(out,
+			`"groups":[{"group":"g","state":"unsettled","failures":0,"since_ms":0,"until_ms":0,"next_ms":0}],`+
+				`"records":[{"group":"g","status":"pending","wait_reason":"due_time","next_ms":4070908800000,`) {
 		t.Errorf("got %s", out)
 	}
 	if out := s.ok("event", "get", "t", "--at-position", "4102444800123-0", "--partition", "0"); !strings.Contains(out,

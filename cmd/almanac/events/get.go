@@ -27,9 +27,9 @@ Identify the event in one of two ways:
 Rescheduling gives an event a new position. You can still find the event by its original
 position.
 
-If a group's job has steps, signals, progress or a result, the command also shows them, and what
-the job waits for. They can outlast the event, whose state is then "deleted". The timeline
-shortens long values; -o json prints them whole.
+For each group, the command shows why the job is not running, its latest ten failed attempts and
+its last one, and its steps, signals, progress and result. They can outlast the event, whose state
+is then "deleted". The tables shorten long values and errors; -o json prints them whole.
 
 For a workflow, the timeline has a row for each call. A history that a newer client has written
 in an unknown format is shown as raw entries.`,
@@ -103,7 +103,8 @@ func printWithRecords(a *cli.App, event *cli.Record, records []jobRecord) error 
 	if a.JSON() && len(records) > 0 {
 		objects := make([]*cli.Record, len(records))
 		for i, r := range records {
-			objects[i] = r.summary().Flag("cancelling", r.Cancelling).Objects("timeline", "", r.timeline())
+			objects[i] = r.summary().Flag("cancelling", r.Cancelling).Flag("expired", r.Expired).
+				Objects("attempts", "", r.attempts()).Objects("timeline", "", r.timeline())
 		}
 		return a.Details(event.Objects("records", "", objects))
 	}
@@ -120,8 +121,21 @@ func printWithRecords(a *cli.App, event *cli.Record, records []jobRecord) error 
 		if err := a.List(r.timeline()); err != nil {
 			return err
 		}
+		if err := printAttempts(a, r); err != nil {
+			return err
+		}
 	}
 	return nil
+}
+
+func printAttempts(a *cli.App, r jobRecord) error {
+	if len(r.Attempts) == 0 {
+		return nil
+	}
+	if _, err := fmt.Fprintln(a.Out); err != nil {
+		return err
+	}
+	return a.List(r.attempts())
 }
 
 // groupStatus formats the delivery state of an event in one consumer group, as text and as a record

@@ -29,17 +29,18 @@ func readJobRecords(
 		case client.ReasonOf(err) == client.ReasonNotFound: // The group was just deleted.
 		case err != nil:
 			return nil, err
-		case r.stored():
+		case r.hasDetails():
 			records = append(records, r)
 		}
 	}
 	return records, nil
 }
 
-// stored reports whether the job has a record. Describe also returns the status of other jobs.
-func (r jobRecord) stored() bool {
-	return len(r.Steps) > 0 || len(r.Signals) > 0 || len(r.Progress) > 0 ||
-		r.Status == almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
+// hasDetails reports whether the cluster knows more of the job than the event's state in its group.
+func (r jobRecord) hasDetails() bool {
+	return len(r.Steps) > 0 || len(r.Signals) > 0 || len(r.Progress) > 0 || len(r.Attempts) > 0 || r.Expired ||
+		r.Status == almanacv1.JobStatus_JOB_STATUS_SUCCEEDED ||
+		r.WaitsFor != almanacv1.WaitReason_WAIT_REASON_UNSPECIFIED
 }
 
 // summary returns the job's state, without its timeline.
@@ -48,6 +49,10 @@ func (r jobRecord) summary() *cli.Record {
 	if r.Cancelling {
 		out.Shown("cancelling")
 	}
+	if r.Expired {
+		out.Shown("expired: it could not start in time")
+	}
+	r.addWaitReason(out)
 	var names, texts []string
 	rows, _ := r.rows()
 	for _, row := range rows {

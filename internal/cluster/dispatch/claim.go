@@ -22,6 +22,14 @@ func (d *Dispatcher) Resumed() bool { return d.resumed }
 // caller must call it once before it opens a session or extends a deadline.
 func (d *Dispatcher) Resume(now Times, r storage.Reader, parts []base.PartitionID) error {
 	d.resumed = true
+	d.takeover = takeover{at: now.Mono}
+	if len(parts) > 0 {
+		last, err := timeline.LastGroup(r, parts[0])
+		if err != nil {
+			return err
+		}
+		d.takeover.lastGroup = last
+	}
 	for _, p := range parts {
 		list, err := timeline.Assignments(r, p)
 		if err != nil {
@@ -59,7 +67,8 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	}
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
 	member := wire.Member{ID: a.Member, Kind: a.Kind, Reconnects: a.Reconnects}
-	del := l.restore(it, d.absentSession(now, l, member), a.Attempt, a.SinceMS)
+	del := l.restore(it, d.absentSession(now, l, member), a.Attempt, cmp.Or(a.SinceMS, nowMS))
+	del.sinceUnknown = a.SinceMS == 0
 	it.assigned = true
 	l.blockID(it)
 	del.member = a.Name
@@ -385,7 +394,9 @@ func (l *partitionDispatcher) claim(
 	if err := l.resumeName(r, it); err != nil {
 		return nil, 0, err
 	}
-	return l.restore(it, to(), c.Attempt, now.OracleMS), timeline.Extended, nil
+	del := l.restore(it, to(), c.Attempt, now.OracleMS)
+	del.sinceUnknown = true
+	return del, timeline.Extended, nil
 }
 
 // Extend sets new ack deadlines, and returns an outcome for each claim. The caller must not report

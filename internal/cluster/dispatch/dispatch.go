@@ -66,11 +66,15 @@ type Dispatcher struct {
 	// Expires is set if the cluster's feature level lets events expire. The replica updates it like
 	// Marked.
 	Expires bool
+	// RecordsAttempts is set if the range's feature level allows timeline.Execution. The replica
+	// updates it like Marked.
+	RecordsAttempts bool
 
 	opts             Options
 	sessions         []*session        // the open ones, in the order in which they were opened
 	absent           []*session        // the absent and the abandoned ones
 	resumed          bool              // Resume has read the assignments of earlier leaders
+	takeover         takeover          // set by Resume
 	resumedDeadlines []resumedDeadline // until CorrectDeadlines is called
 	undated          bool              // the log has a deadline without the oracle's time
 	// one dispatcher per consumer group, in the order in which they were opened

@@ -40,6 +40,7 @@ type item struct {
 	exclusive   bool      // the event replaces another or was replaced, as of its last read
 	round       uint16    // see timeline.Retry
 	flight      *delivery // set in the state itemInFlight
+	failed      *delivery // the delivery that has put the item into the state itemFailed, if any
 	missedBy    *window   // the last window whose client missed the ack deadline of this event
 	// report is the failure of an item in the state itemFailed. In other states it is 0, or
 	// timeline.FailureAside while the item is being set aside.
@@ -85,9 +86,11 @@ type delivery struct {
 	mark     windowMark
 	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
 	takenAt  clock.Mono // when the gateway reported that the application has the event
-	member   string     // name or address of the client; empty until then
+	member   string     // name or address of the client; a poll's is empty until then
 	state    deliveryState
 	record   recordState
+
+	sinceUnknown bool // sinceMS is only the time at which a leader has learned of the delivery
 }
 
 // answered records that the client has acked or nacked the item's delivery, if there is one.

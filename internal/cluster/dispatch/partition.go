@@ -206,7 +206,7 @@ func (l *partitionDispatcher) setCursorRole(it *item, role cursorRole) {
 func (l *partitionDispatcher) start(it *item, s *session, sinceMS int64) *delivery {
 	it.become(itemInFlight)
 	it.delivered = true
-	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS}
+	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS, member: s.name}
 	it.flight.terms.AllowedMS = l.group.Policy.AckDeadlineMS
 	l.inFlight++
 	s.unsettled++
@@ -223,6 +223,7 @@ func (l *partitionDispatcher) end(it *item, next itemState) {
 	}
 	it.become(next)
 	it.flight = nil
+	it.failed = nil
 	it.report = 0
 }
 

@@ -177,6 +177,9 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		a.Kind = m.Kind
 		a.Name = del.member
 		a.SinceMS = del.sinceMS
+		if d.RecordsAttempts {
+			a.SinceMS = del.execution().StartedMS
+		}
 		a.Terms = del.terms
 		a.Custody = timeline.Custody{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
 		if del.taken() {

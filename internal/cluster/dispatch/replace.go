@@ -15,10 +15,19 @@ import (
 
 // noteName keeps what the dispatcher must know of an event's ID while the event is in flight.
 func (it *item) noteName(ev *timeline.Event) {
-	if ev.MessageID != "" { // A collision of two names only causes a wait.
-		it.name = timeline.KeyHash([]byte(ev.MessageID)) ^ bits.RotateLeft64(it.key, 1)
+	if ev.MessageID != "" {
+		it.name = nameOf(ev, it.key)
 	}
 	it.exclusive = ev.Flags.InReplacement()
+}
+
+// nameOf returns item.name for an event whose ordering key has the given hash. A collision of two
+// names only causes a wait.
+func nameOf(ev *timeline.Event, key uint64) uint64 {
+	if ev.MessageID == "" {
+		return 0
+	}
+	return timeline.KeyHash([]byte(ev.MessageID)) ^ bits.RotateLeft64(key, 1)
 }
 
 // yieldToReplacement reports whether an event that is ready must not be delivered, because it was

@@ -15,7 +15,9 @@ const maxReport = 1000
 
 // fail ends an item's delivery. A later command records the failure in the log.
 func (d *Dispatcher) fail(it *item, cause timeline.FailureKind) {
+	del := it.flight
 	it.owner.end(it, itemFailed)
+	it.failed = del
 	it.report = cause
 	d.reports = append(d.reports, it)
 }
@@ -41,12 +43,13 @@ func (d *Dispatcher) setAside(it *item) {
 // whether the application had the event. Only then does the delivery count as an attempt.
 //
 // A loss that is recorded in the log gives the next delivery a new attempt number, which outdates
-// the lost one. That costs a write, so most losses in shared groups are not recorded.
+// the lost one. That costs a write, so a shared group does not record the loss of untaken events.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	s := it.flight.session
 	mayStillRun := s.state == sessionAbandoned && s.member.ID != 0 && !s.member.Polls()
 	lastDelivery := taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries
-	recorded := it.owner.ordered() || mayStillRun || lastDelivery
+	endsAttempt := taken && d.RecordsAttempts
+	recorded := it.owner.ordered() || mayStillRun || lastDelivery || endsAttempt
 	if recorded && it.assigned && s.member.Roams() {
 		// The assignment loses its member, so that AfterRecording also covers this loss.
 		d.changed = append(d.changed, it.ref())
@@ -87,6 +90,9 @@ func (d *Dispatcher) Reports() *timeline.Settle {
 			timeline.Failure{
 				Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: failureMessages[it.report],
 			})
+		if d.RecordsAttempts {
+			b.Executions = append(b.Executions, it.failed.execution())
+		}
 	}
 	d.reports = d.reports[n:]
 	if len(s.Batches) == 0 {

@@ -23,6 +23,7 @@ type session struct {
 	state      sessionState
 	id         SessionID
 	member     wire.Member
+	name       string // that of a stream's client; empty for polls, each of which has its own
 	topic      base.TopicID
 	group      base.GroupID
 	partitions []*partitionDispatcher
@@ -164,6 +165,9 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 		for _, del := range s.held() {
 			d.record(del.item)
 		}
+	}
+	if len(n.Takers) > 0 && n.Takers[0].Below == 0 {
+		s.name = n.Takers[0].Name
 	}
 	d.take(now, s, n.Taken, n.Takers)
 	d.extend(now, s, n.Extended)

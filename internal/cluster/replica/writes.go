@@ -57,6 +57,9 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 		r.savesBegun
 	p.isPrewrite, p.isOperation = h.Kind == command.KindPrewrite, p.From != 0 && !h.Kind.Unlocks() && !h.Kind.Loads()
 	l := r.leaderFor(p)
+	if l != nil {
+		l.addExecutions(now, h.Kind, p)
+	}
 	switch {
 	case l == nil:
 	case p.NoSpace != nil:

@@ -243,7 +243,7 @@ func (s *eventsServer) pollReceivers(
 		g.Err = g.receiver.await(ctx, g.membership, len(groups) > 1)
 		if g.Err != nil {
 			g.fresh = g.fresh || g.mustExist // Its own join would have failed too.
-			s.receivers.release(g.membership, g.receiver, 0)
+			s.receivers.release(g.membership, g.receiver, 0, pollEnd{})
 			continue
 		}
 		joined = append(joined, g)
@@ -252,10 +252,13 @@ func (s *eventsServer) pollReceivers(
 	results, release := s.events.Poll(ctx, subscriptions, limits)
 	for i, g := range joined {
 		g.Polled = results[i]
+	}
+	end := s.pollEnd(ctx, joined)
+	for _, g := range joined {
 		if fault.KindOf(g.Err) == fault.NotFound {
 			s.receivers.discard(g.membership, g.receiver, true)
 		}
-		s.receivers.release(g.membership, g.receiver, g.deadlineMS())
+		s.receivers.release(g.membership, g.receiver, g.deadlineMS(), end)
 	}
 	return release
 }

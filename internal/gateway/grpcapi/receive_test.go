@@ -38,7 +38,9 @@ func member(t *testing.T, sub *fakeSubscription) (*Server, *routes) {
 	t.Helper()
 	r := withSubscription(sub)
 	r.topics = []catalogue.Topic{{ID: 5, Name: "orders", Partitions: 4}, {ID: 6, Name: "other", Partitions: 4}}
-	return New(with(r, Options{Cluster: testCluster, Node: node{}, Groups: named{}})), r
+	jobs := &heldJobs{}
+	jobs.ended.Store(true)
+	return New(with(r, Options{Cluster: testCluster, Node: node{}, Groups: named{}, Timeline: jobs})), r
 }
 
 // A group member receives due events, up to the number that it requests. Its subscription is kept

@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
@@ -28,7 +29,7 @@ type receivers struct {
 }
 
 // receiver is a subscription that polls share. After the last poll, it stays open for an ack
-// deadline, because the group has members as long as clients may be working on its events.
+// deadline and while the last job runs, because its clients remain members as long as they work.
 type receiver struct {
 	created time.Time
 	joined  chan struct{} // closed once either `sub` or `err` is set
@@ -38,6 +39,7 @@ type receiver struct {
 	// receivers.mu guards these fields.
 	polls      int         // also counts the goroutine that joins the group
 	deadlineMS int64       // the longest ack deadline so far
+	lastJob    *polledJob  // from the last poll that had deliveries of any group; may be nil
 	expire     *time.Timer // set while there are no polls
 }
 
@@ -78,7 +80,7 @@ func (x *receivers) create(m membership, subscribe func() (subscriber.Subscripti
 		}
 		r.sub = sub
 		x.known.put(m, groupIDs{sub.Topic().ID, sub.Group().ID})
-		x.release(m, r, sub.Group().Policy.AckDeadlineMS)
+		x.release(m, r, sub.Group().Policy.AckDeadlineMS, pollEnd{})
 	})
 	return r
 }
@@ -107,15 +109,38 @@ func (r *receiver) await(ctx context.Context, m membership, hasOthers bool) erro
 }
 
 // release ends a poll whose deliveries have the given ack deadline, which is 0 if it has none.
-func (x *receivers) release(m membership, r *receiver, deadlineMS int64) {
+func (x *receivers) release(m membership, r *receiver, deadlineMS int64, end pollEnd) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	r.deadlineMS = max(r.deadlineMS, deadlineMS)
+	r.lastJob = cmp.Or(end.job, r.lastJob)
 	r.polls--
-	if r.polls == 0 && x.groups[m] == r {
-		r.expire = time.AfterFunc(time.Duration(r.deadlineMS)*time.Millisecond+receiverGrace, func() {
-			x.discard(m, r, false)
-		})
+	if r.polls > 0 || x.groups[m] != r {
+		return
+	}
+	delay := receiverGrace
+	if !end.clientLeft {
+		delay += time.Duration(r.deadlineMS) * time.Millisecond
+	}
+	r.expire = time.AfterFunc(delay, func() { x.expire(m, r) })
+}
+
+// expire ends a receiver that has had no polls, unless their last job is still running.
+func (x *receivers) expire(m membership, r *receiver) {
+	x.mu.Lock()
+	job := r.lastJob
+	timer := r.expire
+	x.mu.Unlock()
+	busy := job != nil && job.isRunning()
+
+	x.mu.Lock()
+	idle := r.polls == 0 && r.expire == timer && x.groups[m] == r
+	if idle && busy {
+		timer.Reset(2 * receiverGrace)
+	}
+	x.mu.Unlock()
+	if idle && !busy {
+		x.discard(m, r, false)
 	}
 }
 

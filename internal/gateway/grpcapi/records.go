@@ -65,7 +65,7 @@ func (s *recordsServer) Load(
 func (s *recordsServer) Describe(
 	ctx context.Context, r *almanacv1.RecordsDescribeRequest,
 ) (*almanacv1.RecordsDescribeResponse, error) {
-	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, Entries: r.Steps, Running: true}
+	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, Entries: r.Steps, Running: true, Explain: true}
 	if r.AnyOrderingKey {
 		resp, err := s.describeByID(ctx, q, r.Event)
 		return resp, s.status(err)
@@ -194,6 +194,7 @@ func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almana
 		Error: r.Error, Failures: r.Failures, NextMs: r.NextMS, EndedMs: r.EndedMS, NowMs: nowMS,
 		Steps: stepMessages(r.Steps), Signals: stepMessages(r.Signals),
 		Cancelling: r.Cancelling, SignalCount: r.SignalCount, Expired: r.Expired,
+		Attempts: attemptMessages(r.Attempts), WaitsFor: almanacv1.WaitReason(r.WaitsFor),
 	}
 	if r.HasResult {
 		m.Result = append([]byte{}, r.Result...)

@@ -38,7 +38,8 @@ type Claim struct {
 	Sequence uint64
 }
 
-// Taker names the client that has taken consecutive deliveries of a session.
+// Taker names the client that has taken consecutive deliveries of a session. A stream opens its
+// session with a Taker of no deliveries, because an ack can overtake the report of what it took.
 type Taker struct {
 	Below uint64 // the number that follows the last of these deliveries
 	Name  string

@@ -266,6 +266,7 @@ type Flight struct {
 type DeliveryStatuses struct {
 	Partitions []DeliveryStatus // set only if the request has EventRead.Status: the group's state in each partition
 	Flights    []Flight         // set only if the request has EventRead.Find: the in-flight deliveries of that event
+	Job        *Explanation     // set only if the request has EventRead.Records, which must name one position
 }
 
 // Append implements Body.
@@ -273,9 +274,13 @@ func (x *DeliveryStatuses) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Partitions, func(b []byte, h *DeliveryStatus) []byte {
 		return append(codec.AppendNumbers(b, uint64(h.Partition), uint64(h.Members), uint64(h.InFlight)), byte(h.Pause))
 	})
-	return codec.AppendList(b, x.Flights, func(b []byte, f *Flight) []byte {
+	b = codec.AppendList(b, x.Flights, func(b []byte, f *Flight) []byte {
 		return binary.AppendVarint(binary.AppendVarint(binary.AppendUvarint(b, uint64(f.Group)), f.SinceMS), f.UntilMS)
 	})
+	if x.Job == nil {
+		return b
+	}
+	return appendExplanation(b, x.Job)
 }
 
 // Decode implements Body.
@@ -288,6 +293,9 @@ func (x *DeliveryStatuses) Decode(b []byte) error {
 	x.Flights = codec.List(&d, 3, func(d *codec.Reader, f *Flight) {
 		f.Group, f.SinceMS, f.UntilMS = base.GroupID(d.Uvarint()), d.Varint(), d.Varint()
 	})
+	if d.Len() > 0 {
+		x.Job = readExplanation(&d)
+	}
 	return d.End("DeliveryStatuses")
 }
 

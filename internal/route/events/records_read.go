@@ -33,6 +33,7 @@ type RecordQuery struct {
 	Events       []Ref
 	Entries      bool // also return steps and signals
 	Running      bool // ask the leaders which of the ready jobs are running
+	Explain      bool // also return attempts, and why jobs wait; requires Running
 	CountSignals bool
 	// ExactTime makes Records.NowMS a time between the call and the read, instead of an estimate.
 	// A workflow then neither ends a sleep early, nor times out despite an acknowledged signal.
@@ -70,6 +71,12 @@ func (g *Gateway) ReadRecords(ctx context.Context, q *RecordQuery) (found Record
 		}
 	}
 	x := newRecordsRead(g, q)
+	if q.Explain {
+		x.attempts, err = g.supportsAttempts(ctx)
+		if err != nil {
+			return found, err
+		}
+	}
 	err = x.onGroup(ctx, func(waiting context.Context) (err error) {
 		found, err = x.run(ctx, waiting, x.jobs, recordsBytes)
 		return err
@@ -85,6 +92,7 @@ type recordsRead struct {
 	jobs    []*queriedJob // in the query's order
 	// keepAlive is called whenever the cluster has responded during a wait.
 	keepAlive func() error
+	attempts  bool // the query has Explain, and all nodes support that
 
 	// onGroup sets these fields for each attempt.
 	topic *catalogue.Topic
@@ -302,7 +310,7 @@ func (x *recordsRead) readRequest(jobs []*queriedJob, bytes int) *wire.EventRead
 	q := &timeline.RecordQuery{
 		Group: x.group, Entries: x.query.Entries, OnlyEnded: x.query.OnlyEnded, Bytes: bytes,
 		Jobs: make([]timeline.JobRef, len(jobs)), NowMS: x.gateway.store.Timestamps().OracleTime(),
-		CountSignals: x.query.CountSignals,
+		CountSignals: x.query.CountSignals, Attempts: x.attempts,
 	}
 	for i, j := range jobs {
 		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].local()}
@@ -351,6 +359,9 @@ func (x *recordsRead) markRunning(ctx context.Context, jobs []*queriedJob, views
 	checks, ctx := errgroup.WithContext(ctx)
 	checks.SetLimit(maxParallelFlightChecks)
 	for i := range views {
+		if x.query.Explain {
+			views[i].WaitsFor = views[i].Status.WaitReason()
+		}
 		if x.query.mayBeRunning(views[i].Status) {
 			checks.Go(func() error { return x.checkRunning(ctx, jobs[i].partition, &views[i]) })
 		}
@@ -363,6 +374,9 @@ func (q *RecordQuery) mayBeRunning(stored timeline.JobStatus) bool {
 }
 
 func (x *recordsRead) checkRunning(ctx context.Context, p base.Partition, j *timeline.JobView) error {
+	if x.attempts {
+		return x.explain(ctx, p, j)
+	}
 	members, err := x.gateway.router.DeliveryStatuses(ctx, &wire.EventRead{
 		Topic: x.topic.ID, From: p, To: p + 1, Find: &timeline.Ref{Position: j.Position},
 	})

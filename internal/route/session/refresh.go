@@ -49,6 +49,9 @@ func (m *Machine) NextRefresh(limit Limit, clientSilent bool) wire.SessionOpen {
 		Heartbeat:    subscriber.heartbeat,
 		ClientSilent: clientSilent && member.Roams(),
 	}
+	if !message.Refresh && subscriber.Name != "" {
+		message.Takers = append([]wire.Taker{{Name: subscriber.Name}}, message.Takers...)
+	}
 	if subscriber.Window > 0 {
 		message.Window = uint32(max(1, subscriber.Window/subscriber.machines))
 		message.Ranges = uint32(subscriber.machines)

@@ -87,7 +87,7 @@ func (m *Manager) newSubscription(t catalogue.Topic, group catalogue.Group, in S
 		callerTraces: in.CallerTraces,
 		changed:      make(chan struct{}, 1),
 		subscriber: session.Subscriber{
-			Topic: t.ID, Group: group.ID, Member: in.Member, Returns: in.ID != 0, Window: in.Window,
+			Topic: t.ID, Group: group.ID, Member: in.Member, Name: in.Name, Returns: in.ID != 0, Window: in.Window,
 		},
 		buffer: buffer{pool: m.opts.Deliveries, freed: m.memoryFreed, average: firstAverage},
 		status: status{limited: group.Policy.LimitsGroup()},

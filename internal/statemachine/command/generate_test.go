@@ -237,7 +237,7 @@ func drawBody(t *rapid.T, k Kind) any {
 		})}
 	case KindSettle, KindSettleSparing, KindSnooze:
 		return &timeline.Settle{Batches: several(t, 3, "batches", func(t *rapid.T) timeline.SettleBatch {
-			return timeline.SettleBatch{
+			b := timeline.SettleBatch{
 				Partition:  drawPartition(t),
 				Group:      base.GroupID(rapid.Uint64().Draw(t, "group")),
 				Generation: rapid.Uint64().Draw(t, "generation"),
@@ -253,6 +253,10 @@ func drawBody(t *rapid.T, k Kind) any {
 					}
 				}),
 			}
+			if b.Len() > 0 && rapid.Bool().Draw(t, "executions") {
+				b.Executions = rapid.SliceOfN(rapid.Make[timeline.Execution](), b.Len(), b.Len()).Draw(t, "execution")
+			}
+			return b
 		})}
 	case KindDeadLetters:
 		return &timeline.DeadLetterOp{
@@ -281,6 +285,9 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 			if w.Action == timeline.ActionFinish && rapid.Bool().Draw(t, "workflow") {
 				w.Finish = &timeline.Finish{Run: rapid.Uint32().Draw(t, "run"), Signals: []uint32{0, 300}}
+			}
+			if w.EndsDelivery() && rapid.Bool().Draw(t, "executions") {
+				w.Execution = rapid.Make[timeline.Execution]().Draw(t, "execution")
 			}
 			if w.Action == timeline.ActionSuspendWorkflow {
 				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")

@@ -44,7 +44,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 				"Assignment.Terms", "Assignment.Custody", "Assignment.NameHash",
 				"Cancel.Force", "Cancel.Exact", "Move.Exact", "RecordWrite.Suspension",
 				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Ref.Undoes", "Policy.HoldsIDs",
-				"RecordWrite.Start", "RecordWrite.Finish")...)
+				"RecordWrite.Start", "RecordWrite.Finish", "RecordWrite.Execution", "SettleBatch.Executions")...)
 		}
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
 			w.Parts = []twophase.Part{{First: []byte("W"), Last: []byte("Y")}}
@@ -86,6 +86,12 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Partition: part.Partition, Failures: []timeline.Failure{{Kind: timeline.FailureNack, Attempt: 1, Member: 2}},
 	}}}
 	encodings["nack with a member"] = mustEncode(t, SettleHeader(nack), nack)
+	execution := timeline.Execution{StartedMS: 2, EndedMS: 300, Worker: "w"}
+	nack.Batches[0].Executions = []timeline.Execution{execution}
+	encodings["nack with an execution"] = mustEncode(t, SettleHeader(nack), nack)
+	finish := timeline.RecordWrite{Partition: part.Partition, Action: timeline.ActionFinish, Execution: execution}
+	encodings["finish with an execution"] = mustEncode(t, Header{Kind: KindRecords, Timed: true},
+		&timeline.WriteRecords{Writes: []timeline.RecordWrite{finish}})
 	encodings["reset that keeps waiting jobs"] = mustEncode(t, Header{Kind: KindChangeGroup, SpanEpoch: 1},
 		&timeline.ChangeGroup{Group: 2, KeepWaiting: true})
 	encodings["cancel of a due event"] = timeline.AppendItem(nil,

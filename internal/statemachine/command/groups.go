@@ -46,12 +46,16 @@ func encodeSettle(s *timeline.Settle) (p parts) {
 			return codec.AppendBytes(b, f.Error)
 		})
 	}
-	if namesMembers(s) { // older nodes cannot decode this part, so it requires KindSnooze
+	hasExecutions := settleHasExecutions(s)
+	if namesMembers(s) || hasExecutions { // older nodes cannot decode this part, so it requires KindSnooze
 		for i := range s.Batches {
 			for _, f := range s.Batches[i].Failures {
 				p.body = binary.AppendUvarint(p.body, f.Member)
 			}
 		}
+	}
+	if hasExecutions {
+		p.body = appendSettleExecutions(p.body, s)
 	}
 	return p
 }
@@ -84,7 +88,9 @@ func decodeSettle(d bodyDecoder) (*timeline.Settle, error) {
 				batch.Failures[j].Member = d.Uvarint()
 			}
 		}
-		if !namesMembers(s) {
+		if d.Len() > 0 {
+			readSettleExecutions(&d.Reader, s)
+		} else if !namesMembers(s) {
 			d.Fail("the optional list of members must name one")
 		}
 	}

@@ -13,6 +13,9 @@ func encodeWriteRecords(c *timeline.WriteRecords) (p parts) {
 		p.partition(c.Writes[i].Partition)
 	}
 	p.body = codec.AppendList(nil, c.Writes, timeline.AppendRecordWrite)
+	if writesHaveExecutions(c.Writes) {
+		p.body = appendWriteExecutions(p.body, c.Writes)
+	}
 	return p
 }
 
@@ -20,6 +23,9 @@ func decodeWriteRecords(d bodyDecoder) (*timeline.WriteRecords, error) {
 	writes := codec.List(&d.Reader, 15, func(r *codec.Reader, w *timeline.RecordWrite) {
 		*w = timeline.ReadRecordWrite(r, d.partition())
 	})
+	if d.Len() > 0 {
+		readWriteExecutions(&d.Reader, writes)
+	}
 	return &timeline.WriteRecords{Writes: writes}, d.finish()
 }
 

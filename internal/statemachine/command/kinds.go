@@ -100,23 +100,23 @@ var kinds = [...]kind{
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
 		name: "ack or nack", raisesClock: true, internal: true,
-		changedAt: levels{JobsLevel, timeline.WaitingLevel, timeline.BlockedKeysLevel},
+		changedAt: levels{JobsLevel, timeline.WaitingLevel, timeline.BlockedKeysLevel, timeline.AttemptsLevel},
 	}, encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
-		changedAt: levels{timeline.BlockedKeysLevel},
+		changedAt: levels{timeline.BlockedKeysLevel, timeline.AttemptsLevel},
 	},
 		encodeSettle, decodeSettle, applySettle),
 	KindSnooze: withBody(kind{
 		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true,
-		changedAt: levels{timeline.WaitingLevel, timeline.BlockedKeysLevel},
+		changedAt: levels{timeline.WaitingLevel, timeline.BlockedKeysLevel, timeline.AttemptsLevel},
 	}, encodeSettle, decodeSettle, applySettle),
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
 		changedAt: levels{
 			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
-			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.DeadWorkflowLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.DeadWorkflowLevel, timeline.AttemptsLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{

@@ -21,6 +21,9 @@ type SettleBatch struct {
 	// number, one element is enough. Attempts is required only in ordered mode.
 	Attempts []uint32
 	Failures []Failure
+	// Executions is empty, or has one element for each outcome. The leader sets it, from
+	// AttemptsLevel.
+	Executions []Execution
 }
 
 // Len returns the total number of acks and failures in the batch. Each of them gets one outcome,
@@ -136,7 +139,7 @@ func settleBatch(env Env, b *SettleBatch, out []Outcome) error {
 		return nil
 	}
 	s := newSettler(env, p, &g)
-	s.skipsRuns = g.RecordBytes == 0
+	s.skipsRuns = !g.HasWrittenRecords()
 	if err := s.settle(b, out); err != nil {
 		return err
 	}
@@ -154,6 +157,9 @@ func settleBatch(env Env, b *SettleBatch, out []Outcome) error {
 func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	before := s.g
 	if err := s.applyAnswers(b, out); err != nil {
+		return err
+	}
+	if err := s.recordUnsuccessful(b, out); err != nil {
 		return err
 	}
 	if err := s.endSettledRecords(b, out); err != nil {
@@ -207,6 +213,7 @@ type settler struct {
 	g            Group
 	prevalidated bool   // a transaction's prewrite has already validated the acks
 	skipsRuns    bool   // see skipRun
+	ackedRetry   bool   // an ack has removed an entry from the retry list
 	generation   uint64 // that of the deliveries
 	pending      []settlement
 	events       *positions
@@ -317,6 +324,7 @@ func (s *settler) settlePassed() error {
 		outcome = Expired
 	case w.failure == nil:
 		outcome = Done
+		s.ackedRetry = true
 		err = s.removeRetry(w.pos)
 	case w.failure.Attempt > entry.Deliveries && w.failure.Kind != FailureAside:
 		outcome, err = s.fail(entry, true)

@@ -51,6 +51,7 @@ func (s *settler) expire(e *Event, listed bool) error {
 		}
 	}
 	r.expired = true
+	r.onlyAttempts = false
 	r.end(StatusCancelled, s.clockMS)
 	if err := s.records().put(r); err != nil {
 		return err

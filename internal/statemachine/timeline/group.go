@@ -66,7 +66,12 @@ type Group struct {
 
 	RecordBytes uint64 // total size of the records of the group's jobs
 	BlockedKeys uint64 // number of ordering keys that dead letters block; 0 unless the group is ordered
+	// AttemptBytes is the part of RecordBytes that belongs to records with nothing but attempts.
+	AttemptBytes uint64
 }
+
+// HasWrittenRecords reports whether the group has a record to which a worker has written.
+func (g *Group) HasWrittenRecords() bool { return g.RecordBytes > g.AttemptBytes }
 
 // Deleted reports whether the record is the tombstone of a deleted group. The tombstone is
 // permanent, so that a delayed CreateGroup cannot recreate a cursor that no consumer would ever

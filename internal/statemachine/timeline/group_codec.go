@@ -12,7 +12,8 @@ import (
 // key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
 	flags := codec.Flag(indexedFlag, g.Indexed) | codec.Flag(keptFlag, g.KeptBytes > 0) |
-		codec.Flag(recordsFlag, g.RecordBytes > 0) | codec.Flag(blockedFlag, g.BlockedKeys > 0)
+		codec.Flag(recordsFlag, g.RecordBytes > 0) | codec.Flag(blockedFlag, g.BlockedKeys > 0) |
+		codec.Flag(attemptsFlag, g.AttemptBytes > 0)
 	b = append(b, groupFormat, byte(g.Start)|flags)
 	if g.Deleted() {
 		return b
@@ -28,17 +29,21 @@ func appendGroup(b []byte, g *Group) []byte {
 	if g.BlockedKeys > 0 {
 		b = binary.AppendUvarint(b, g.BlockedKeys)
 	}
+	if g.AttemptBytes > 0 {
+		b = binary.AppendUvarint(b, g.AttemptBytes)
+	}
 	return AppendPolicy(b, &g.Policy)
 }
 
 // These flags share the byte of the start rule.
 const (
-	indexedFlag = 0x80 // stores Group.Indexed
-	keptFlag    = 0x40 // the record has Group.KeptBytes
-	recordsFlag = 0x20 // the record has Group.RecordBytes
-	blockedFlag = 0x10 // the record has Group.BlockedKeys
+	indexedFlag  = 0x80 // stores Group.Indexed
+	keptFlag     = 0x40 // the record has Group.KeptBytes
+	recordsFlag  = 0x20 // the record has Group.RecordBytes
+	blockedFlag  = 0x10 // the record has Group.BlockedKeys
+	attemptsFlag = 0x08 // the record has Group.AttemptBytes
 
-	sizeFlags = keptFlag | recordsFlag | blockedFlag
+	sizeFlags = keptFlag | recordsFlag | blockedFlag | attemptsFlag
 )
 
 func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
@@ -58,6 +63,7 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 		g.KeptBytes = readOptionalSize(&r, start&keptFlag != 0)
 		g.RecordBytes = readOptionalSize(&r, start&recordsFlag != 0)
 		g.BlockedKeys = readOptionalSize(&r, start&blockedFlag != 0)
+		g.AttemptBytes = readOptionalSize(&r, start&attemptsFlag != 0)
 		g.Policy = ReadPolicy(&r)
 	} else if start&sizeFlags != 0 {
 		r.Fail("a deleted group must not have sizes")

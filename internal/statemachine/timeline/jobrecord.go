@@ -97,6 +97,11 @@ type jobRecord struct {
 	// returns to 0 once a rewrite deletes one of them.
 	carried uint32
 
+	attempts attemptHistory
+	// onlyAttempts is set until a worker writes to the record. Such a record must not change what
+	// happens to its job.
+	onlyAttempts bool
+
 	outcome   JobStatus // succeeded, cancelled or finished; 0 before that
 	expired   bool      // its expiry has cancelled the job
 	hasResult bool
@@ -112,8 +117,11 @@ func (r *jobRecord) started() bool { return r != nil && r.outcome == 0 && r.entr
 // size returns what the record and its entries count against the topic's size limits.
 func (r *jobRecord) size() uint64 {
 	own := Weight(len(r.messageID)+len(r.progress)+len(r.result), int(r.entries))
-	return uint64(own) + r.nameBytes + r.valueBytes
+	return uint64(own) + r.nameBytes + r.valueBytes + r.attempts.failedBytes + r.attempts.last.size()
 }
+
+// written reports whether a worker has written to the record, which may be nil.
+func (r *jobRecord) written() bool { return r != nil && !r.onlyAttempts }
 
 // These bytes follow the owner in a key of keys.FamilyJob. They are stored on disk.
 const (
@@ -123,6 +131,7 @@ const (
 	indexByHandle = 4 // then the original sequence number of a moved event, and the position
 	indexByCheck  = 5 // then checkMS, the position and the record's owner
 	indexByEnd    = 6 // then endedMS, the position and the record's owner
+	kindAttempt   = 7 // then the position, and the place in the ring of failed attempts
 )
 
 func (p *partition) jobPrefix(owner base.GroupID, kind byte) []byte {
@@ -221,12 +230,32 @@ type recordSet struct {
 	v     storage.View
 	p     *partition
 	owner base.GroupID
-	bytes *uint64 // the caller must write the group or the meta record that has this field
+	// The caller must write the group or the meta record that has these fields.
+	bytes        *uint64
+	attemptBytes *uint64 // nil for signals
 }
 
-func (s *settler) records() recordSet { return recordSet{s.v, s.p, s.g.Group, &s.g.RecordBytes} }
+func (p *partition) recordsOf(v storage.View, g *Group) recordSet {
+	return recordSet{v, p, g.Group, &g.RecordBytes, &g.AttemptBytes}
+}
 
-func (e *editor) signals() recordSet { return recordSet{e.v, e.p, noGroup, &e.meta.SignalBytes} }
+func (s *settler) records() recordSet { return s.p.recordsOf(s.v, &s.g) }
+
+func (e *editor) signals() recordSet { return recordSet{e.v, e.p, noGroup, &e.meta.SignalBytes, nil} }
+
+func (s recordSet) count(r *jobRecord) {
+	*s.bytes += r.size()
+	if r.onlyAttempts && s.owner != noGroup {
+		*s.attemptBytes += r.size()
+	}
+}
+
+func (s recordSet) discount(r *jobRecord) {
+	*s.bytes -= r.size()
+	if r.onlyAttempts && s.owner != noGroup {
+		*s.attemptBytes -= r.size()
+	}
+}
 
 // get returns nil if there is no such record. It costs an owner without records nothing.
 func (s recordSet) get(pos base.Position) (*jobRecord, error) {
@@ -256,9 +285,9 @@ func (s recordSet) put(r *jobRecord) error {
 		}
 	}
 	if old != nil {
-		*s.bytes -= old.size()
+		s.discount(old)
 	}
-	*s.bytes += r.size()
+	s.count(r)
 	return s.v.Set(s.p.recordKey(s.owner, r.position), appendRecord(nil, r))
 }
 
@@ -273,7 +302,10 @@ func (s recordSet) remove(r *jobRecord) error {
 			return err
 		}
 	}
-	*s.bytes -= r.size()
+	if err := s.removeAttempts(r); err != nil {
+		return err
+	}
+	s.discount(r)
 	if err := s.eachIndexKey(r, s.v.Delete); err != nil {
 		return err
 	}

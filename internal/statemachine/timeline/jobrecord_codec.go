@@ -15,12 +15,15 @@ const (
 	recordHasCarried
 	recordKnowsKey
 	recordExpired
+	recordHasAttempts
+	recordOnlyAttempts
 )
 
 func (r *jobRecord) flags() byte {
 	return codec.Flag(recordWakesOnChange, r.wakesOnChange) | codec.Flag(recordCancelling, r.cancelling) |
 		codec.Flag(recordHasCarried, r.carried > 0) | codec.Flag(recordKnowsKey, r.knowsKey) |
-		codec.Flag(recordExpired, r.expired)
+		codec.Flag(recordExpired, r.expired) |
+		codec.Flag(recordHasAttempts, r.attempts != attemptHistory{}) | codec.Flag(recordOnlyAttempts, r.onlyAttempts)
 }
 
 // format returns the oldest format that can store the record.
@@ -49,6 +52,9 @@ func appendRecordHead(b []byte, r *jobRecord) []byte {
 		if r.knowsKey {
 			b = codec.AppendNumbers(b, r.keyDigest)
 		}
+		if r.attempts != (attemptHistory{}) {
+			b = appendAttemptHistory(b, &r.attempts)
+		}
 	}
 	return b
 }
@@ -71,6 +77,10 @@ func readRecordHead(d *codec.Reader, r *jobRecord) {
 		if r.knowsKey {
 			r.keyDigest = d.Uvarint()
 		}
+		if flags&recordHasAttempts != 0 {
+			r.attempts = readAttemptHistory(d)
+		}
+		r.onlyAttempts = flags&recordOnlyAttempts != 0
 		if flags != r.flags() {
 			d.Fail("the flags %x do not match the fields of their record", flags)
 		}
@@ -217,6 +227,11 @@ func checkJobRecord(key, value []byte, bad error) (err error) {
 			return bad
 		}
 		_, err = decodeEntry(string(rest), value)
+	case kindAttempt:
+		if len(rest) != 1 || rest[0] >= MaxFailedAttempts {
+			return bad
+		}
+		_, err = decodeFailedAttempt(pos, value)
 	case indexByID, indexByHandle:
 		if len(key) != 1+8+positionBytes || len(value) > 0 {
 			return bad
@@ -341,13 +356,15 @@ const (
 	viewCancelling
 	viewHasSignalCount
 	viewHasSeed
-	viewExpired // requires JobHeadersLevel
+	viewExpired     // requires JobHeadersLevel
+	viewHasAttempts // requires AttemptsLevel
 )
 
 func (j *JobView) flags() byte {
 	return codec.Flag(viewHasResult, j.HasResult) | codec.Flag(viewCancelling, j.Cancelling) |
 		codec.Flag(viewHasSignalCount, j.SignalCount > 0) | codec.Flag(viewHasSeed, j.Seed != "") |
-		codec.Flag(viewExpired, j.Expired)
+		codec.Flag(viewExpired, j.Expired) |
+		codec.Flag(viewHasAttempts, len(j.Attempts) > 0)
 }
 
 // AppendJobView appends the encoding of a job for another node.
@@ -361,6 +378,9 @@ func AppendJobView(b []byte, j *JobView) []byte {
 	}
 	if j.Seed != "" {
 		b = codec.AppendBytes(b, j.Seed)
+	}
+	if len(j.Attempts) > 0 {
+		b = codec.AppendList(b, j.Attempts, appendAttempt)
 	}
 	b = codec.AppendBytes(b, j.Result)
 	entry := func(b []byte, e *Entry) []byte { return appendEntryFields(codec.AppendBytes(b, e.Name), e) }
@@ -384,6 +404,9 @@ func ReadJobView(d *codec.Reader, j *JobView) {
 	}
 	if flags&viewHasSeed != 0 {
 		j.Seed = d.Text()
+	}
+	if flags&viewHasAttempts != 0 {
+		j.Attempts = codec.List(d, 5, readAttempt)
 	}
 	if flags != j.flags() {
 		d.Fail("the flags %x do not match the fields of their job", flags)

@@ -82,24 +82,23 @@ func (s *settler) purgeDeadLetters(pos base.Position) error {
 
 // endSettledRecords updates the records of the jobs that a batch has acked or dead-lettered.
 func (s *settler) endSettledRecords(b *SettleBatch, outcomes []Outcome) error {
+	if !s.g.HasWrittenRecords() && !s.ackedRetry {
+		return nil // One failure must not make all later acks of its group dearer.
+	}
 	for i := 0; i < len(outcomes) && s.g.RecordBytes > 0; i++ {
-		var pos base.Position
-		switch outcomes[i] {
-		case Done:
-			pos = b.Acks[i]
-		case Dead:
-			pos = b.Failures[i-len(b.Acks)].Position
-		default:
+		if outcomes[i] != Done && outcomes[i] != Dead {
 			continue
 		}
-		if err := s.endSettledRecord(pos, outcomes[i]); err != nil {
+		if err := s.endSettledRecord(b, i, outcomes[i]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (s *settler) endSettledRecord(pos base.Position, outcome Outcome) error {
+// endSettledRecord updates the record for the i-th outcome of a batch.
+func (s *settler) endSettledRecord(b *SettleBatch, i int, outcome Outcome) error {
+	pos, _, _ := b.delivery(i)
 	r, err := s.records().get(pos)
 	if err != nil {
 		return err
@@ -113,10 +112,33 @@ func (s *settler) endSettledRecord(pos base.Position, outcome Outcome) error {
 	if outcome != Done {
 		return nil
 	}
-	if err := s.endRecord(pos, StatusSucceeded); err != nil {
+	attempt, err := s.ackedAttempt(b, i)
+	if err != nil {
+		return err
+	}
+	if err := s.addAttempt(r, attempt); err != nil {
+		return err
+	}
+	if r.onlyAttempts {
+		return s.succeedUnlessDead(r)
+	}
+	if err := s.setOutcome(r, StatusSucceeded); err != nil {
 		return err
 	}
 	return s.purgeDeadLetters(pos)
+}
+
+// succeedUnlessDead stores a record that has only attempts, after its job was acked. A replay
+// leaves the dead letter of such a job in place, as it does for a job without a record.
+func (s *settler) succeedUnlessDead(r *jobRecord) error {
+	state, err := s.p.deliveryState(s.v, &s.g, r.position)
+	if err != nil {
+		return err
+	}
+	if state.DeliveryState == DeadLettered {
+		return s.records().put(r)
+	}
+	return s.setOutcome(r, StatusSucceeded)
 }
 
 // endPurgedRecord ends the record of a job whose dead letter was deleted, unless a replay has

@@ -18,6 +18,7 @@ type RecordQuery struct {
 	// position, which count nothing against Bytes.
 	Entries, OnlyEnded bool
 	CountSignals       bool // requires WorkflowLevel
+	Attempts           bool // requires AttemptsLevel
 }
 
 // JobRef identifies a job within a topic and a group.
@@ -49,6 +50,8 @@ type JobView struct {
 	Expired         bool
 	SignalCount     uint32
 	Seed            string // the event's HeaderSeed
+	Attempts        []Attempt
+	WaitsFor        WaitReason // set by the gateway, and not encoded
 }
 
 // Weight estimates the view's size in memory, in bytes.
@@ -58,6 +61,9 @@ func (j *JobView) Weight() int {
 		for i := range list {
 			contents += len(list[i].Name) + len(list[i].Value)
 		}
+	}
+	for i := range j.Attempts {
+		contents += int(j.Attempts[i].size())
 	}
 	return Weight(contents, len(j.Steps)+len(j.Signals))
 }
@@ -198,6 +204,12 @@ func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 		record = nil // A replay or a reset has restarted the job.
 	}
 	j.addRecord(record)
+	if x.Attempts {
+		j.Attempts, err = x.p.readAttempts(x.r, x.Group, record)
+		if err != nil {
+			return j, err
+		}
+	}
 	if x.CountSignals {
 		j.SignalCount, err = x.p.countSignals(x.r, handle)
 		if err != nil {

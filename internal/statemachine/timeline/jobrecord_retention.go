@@ -93,7 +93,7 @@ func (s recordSweep) visit(e timeEntry) error {
 		if i < 0 {
 			return nil
 		}
-		set = recordSet{s.v, s.p, e.owner, &s.groups[i].RecordBytes}
+		set = s.p.recordsOf(s.v, &s.groups[i])
 		readers = s.groups[i : i+1]
 	}
 	r, err := set.get(e.position)
@@ -115,7 +115,7 @@ func (s recordSweep) visit(e timeEntry) error {
 	case r.endedMS == 0:
 		r.end(StatusFinished, s.clockMS)
 	default:
-		s.events -= int(r.entries)
+		s.events -= int(r.entries) + int(min(r.attempts.failed, MaxFailedAttempts))
 		s.charge(int(r.size()))
 		return set.remove(r)
 	}

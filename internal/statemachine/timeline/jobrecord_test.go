@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -45,7 +46,9 @@ func (w *waitingWorld) want(o Outcome, p base.Position, write RecordWrite) {
 
 func (w *waitingWorld) job(ref Ref) JobView {
 	page, err := ReadRecords(w.v, testPartition.Topic, w.nowMS,
-		&RecordQuery{Group: 1, Jobs: []JobRef{{testPartition.Partition, ref}}, Entries: true, CountSignals: true},
+		&RecordQuery{
+			Group: 1, Jobs: []JobRef{{testPartition.Partition, ref}}, Entries: true, CountSignals: true, Attempts: true,
+		},
 		&budget{limit: math.MaxInt})
 	w.check(err)
 	return page.Jobs[0]
@@ -87,7 +90,8 @@ func (w *waitingWorld) wantNoRecords() {
 	}
 	meta, _, err := newPartition(testPartition).readMeta(w.v)
 	w.check(err)
-	if n, size := w.records(keys.FamilyJob), meta.SignalBytes+w.group().RecordBytes; n > 0 || size > 0 {
+	g := w.group()
+	if n, size := w.records(keys.FamilyJob), meta.SignalBytes+g.RecordBytes+g.AttemptBytes; n > 0 || size > 0 {
 		w.t.Fatalf("%d keys and %d bytes of records remain", n, size)
 	}
 }
@@ -103,6 +107,7 @@ type modelRecord struct {
 	decision                   Outcome
 	suspended                  bool
 	backoffMS                  int64
+	failedMS                   []int64 // the ends of all failed attempts
 	modelWorkflow
 }
 
@@ -148,6 +153,13 @@ func (j *modelRecord) compare(w *waitingWorld) {
 			}
 		}
 		same := got.Status == j.status(w.nowMS) && string(got.Result) == j.result && maps.Equal(steps, j.steps)
+		var failedMS []int64
+		for _, a := range got.Attempts {
+			if a.Outcome.Failed() {
+				failedMS = append(failedMS, a.EndedMS)
+			}
+		}
+		same = same && slices.Equal(failedMS, j.failedMS[max(len(j.failedMS)-MaxFailedAttempts, 0):])
 		same = same && (!j.workflow || j.matchesWorkflow(&got))
 		if !same && !(expired && got.Status.Ended()) {
 			w.t.Fatalf("at %d, %+v finds %+v, want %+v", w.nowMS, ref, got, j)
@@ -199,6 +211,9 @@ func TestRecordsMatchModel(outer *testing.T) {
 					t.Skip()
 				}
 				act(t, j)
+				if ended == 0 && j.ended == StatusDead {
+					j.failedMS = append(j.failedMS, w.nowMS)
+				}
 				if j.ended != ended && j.ended != 0 && j.ended != StatusDead {
 					j.endedMS = w.nowMS
 					refusal := Already
@@ -268,6 +283,7 @@ func TestRecordsMatchModel(outer *testing.T) {
 			"reuse a dead ID":   on(StatusDead, func(t *rapid.T, j *modelRecord) { j.reuseID(t, w) }),
 			"fail": on(0, func(_ *rapid.T, j *modelRecord) {
 				w.answer(j.now, FailureNack)
+				j.failedMS = append(j.failedMS, w.nowMS)
 				j.suspended, j.backoffMS = false, w.nowMS+100*oneDayMS
 				j.wakeMS = 0
 			}),
@@ -462,6 +478,14 @@ func sampleRecordEncodings() map[string][]byte {
 		"key by time":     newPartition(testPartition).timeKey(2, r),
 		"group":           appendGroup(nil, &Group{Start: StartEarliest, KeptBytes: 2, RecordBytes: 3}),
 		"meta":            appendMeta(nil, &Stats{SignalBytes: 2}),
+
+		"attempts": appendRecord(nil, &jobRecord{
+			checkMS: 1, onlyAttempts: true,
+			attempts: attemptHistory{12, 300, Attempt{Execution{4, 5, "w"}, AttemptSnoozed, ""}},
+		}),
+		"failed attempt":      appendFailedAttempt(nil, &Attempt{Execution{4, 5, "w"}, AttemptLost, "e"}),
+		"key of an attempt":   newPartition(testPartition).attemptKey(2, r.position, 13),
+		"group with attempts": appendGroup(nil, &Group{Start: StartEarliest, RecordBytes: 3, AttemptBytes: 2}),
 	}
 }
 
@@ -484,6 +508,11 @@ func FuzzDecodeJobRecords(f *testing.F) {
 		wantCorrupt(t, err)
 		if err == nil && !bytes.Equal(appendEntry(nil, e), b) {
 			t.Errorf("%x is the entry %+v", b, e)
+		}
+		a, err := decodeFailedAttempt(pos(5, 9), b)
+		wantCorrupt(t, err)
+		if err == nil && !bytes.Equal(appendFailedAttempt(nil, &a), b) {
+			t.Errorf("%x is the attempt %+v", b, a)
 		}
 		if e, ok := decodeTimeEntry(b); ok && e.ms <= 0 {
 			t.Errorf("%x has the time %d", b, e.ms)

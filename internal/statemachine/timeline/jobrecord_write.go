@@ -65,6 +65,15 @@ type RecordWrite struct {
 	// Start is for ActionSignal. If the workflow returns before it has read the signal, it starts
 	// again with these arguments, which have passed history.CheckStart.
 	Start []byte
+
+	// Execution is for a write that ends its delivery. The leader sets it, from AttemptsLevel. A
+	// transaction's step has none, so AppendRecordWrite omits it.
+	Execution Execution
+}
+
+// EndsDelivery reports whether the write is a worker's answer to its delivery.
+func (w *RecordWrite) EndsDelivery() bool {
+	return w.Action.acks() || w.Action.suspends() || (w.Action == ActionRewrite && !w.rewinds())
 }
 
 // Weight estimates the write's size in memory, in bytes.
@@ -296,6 +305,7 @@ func (s *groupWriter) open(pos base.Position) (*jobRecord, Outcome, error) {
 		return nil, 0, err
 	}
 	if old != nil && old.outcome == 0 {
+		old.onlyAttempts = false
 		return old, 0, nil
 	}
 	e, err := s.p.findEvent(s.v, s.clockMS, &Ref{Position: pos})
@@ -401,6 +411,18 @@ func (w *RecordWrite) endStatus() JobStatus {
 	return StatusSucceeded
 }
 
+// attempt returns the attempt that an ack or a suspension has ended.
+func (w *RecordWrite) attempt(clockMS int64) *Attempt {
+	outcome := AttemptSnoozed
+	switch w.Action {
+	case ActionFinish:
+		outcome = AttemptSucceeded
+	case ActionCancel:
+		outcome = AttemptCancelled
+	}
+	return w.Execution.endedAt(clockMS, outcome, "")
+}
+
 // resetCounts makes the deliveries before a new step count against no limit. The attempt numbers
 // continue.
 func (s *groupWriter) resetCounts(w *RecordWrite) error {
@@ -500,6 +522,9 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 	}
 	for i, w := range append(finishes, suspensions...) {
 		if w.record == nil {
+			if err := s.recordLateAnswer(w.Event.Position, w.Execution, s.clockMS); err != nil {
+				return err
+			}
 			continue
 		}
 		*w.outcome = outcomes[i]
@@ -508,7 +533,7 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 			w.record.hasResult = w.HasValue
 			w.record.result = w.Value
 			w.record.end(w.endStatus(), s.clockMS)
-			if err := s.records().put(w.record); err != nil {
+			if err := s.putWithAttempt(w.record, w.attempt(s.clockMS)); err != nil {
 				return err
 			}
 			if err := s.keepEvent(w.record, w.event); err != nil {
@@ -520,7 +545,7 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 		case Retrying:
 			w.record.wakeMS = s.clockMS + b.Failures[i-len(b.Acks)].DelayMS
 			w.record.wakesOnChange = w.Action == ActionSuspendWorkflow
-			if err := s.records().put(w.record); err != nil {
+			if err := s.putWithAttempt(w.record, w.attempt(s.clockMS)); err != nil {
 				return err
 			}
 		}

@@ -40,6 +40,9 @@ const (
 	DeadWorkflowLevel = 10
 	// JobHeadersLevel is the feature level that introduced HeaderAttempts and HeaderExpires.
 	JobHeadersLevel = 10
+	// AttemptsLevel is the feature level from which records keep the attempts of their jobs, and
+	// leaders say why a job waits.
+	AttemptsLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -77,6 +80,8 @@ type rules struct {
 	deadLettersBlock bool // a dead letter of an ordered group blocks its key, unless its handler gave up
 
 	keepDeadWorkflows bool // a cancel only flags a dead workflow, so that a retry can clean up
+
+	attempts bool // records keep attempts, and a failure creates its job's record
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -114,5 +119,7 @@ func rulesAt(level uint32) rules {
 		deadLettersBlock: level >= BlockedKeysLevel,
 
 		keepDeadWorkflows: level >= DeadWorkflowLevel,
+
+		attempts: level >= AttemptsLevel,
 	}
 }

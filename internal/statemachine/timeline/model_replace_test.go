@@ -273,7 +273,7 @@ func (m *replaceModel) redrive(t *rapid.T, g *replacedGroup) {
 	g.dead = false
 	record, err := newPartition(testPartition).readRecord(m.v, g.id, m.newest)
 	m.check(err)
-	if record != nil {
+	if record.written() {
 		g.started = m.newest // A redrive continues the job's steps.
 	}
 }

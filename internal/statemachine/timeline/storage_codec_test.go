@@ -255,7 +255,7 @@ func TestGroupRoundTrip(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		g := Group{
 			Group:      base.GroupID(rapid.Uint64().Draw(t, "id")),
-			Start:      StartRule(rapid.ByteRange(1, blockedFlag-1).Draw(t, "start")),
+			Start:      StartRule(rapid.ByteRange(1, attemptsFlag-1).Draw(t, "start")),
 			KeptBytes:  rapid.Uint64().Draw(t, "kept"),
 			Indexed:    rapid.Bool().Draw(t, "indexed"),
 			Generation: rapid.Uint64().Draw(t, "generation"),

@@ -118,7 +118,7 @@ func (s *groupWriter) giveUp(w *RecordWrite, r *jobRecord, outcome Outcome, caus
 		return outcomes[0], nil
 	}
 	r.carried = 0 // A retry replays this run to its end, and must then get a new run.
-	return outcome, s.records().put(r)
+	return outcome, s.putWithAttempt(r, w.Execution.endedAt(s.clockMS, AttemptFailed, failure.Error))
 }
 
 // finishedInSomeGroup reports whether a group has run a job to its end. Other groups may still hold
@@ -129,7 +129,7 @@ func (w *recordWriter) finishedInSomeGroup(p *partition, groups []Group, e *Even
 		if err != nil {
 			return false, err
 		}
-		if r == nil {
+		if !r.written() {
 			continue
 		}
 		state, err := p.deliveryState(w.v, &groups[i], e.Position)

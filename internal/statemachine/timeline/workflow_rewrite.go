@@ -83,6 +83,11 @@ func (s *groupWriter) rewrite(w *RecordWrite) (Outcome, error) {
 	if anyBelow(x.Signals, r.carried) {
 		r.carried = 0
 	}
+	if !w.rewinds() {
+		if err := s.addAttempt(r, w.Execution.endedAt(s.clockMS, AttemptSnoozed, "")); err != nil {
+			return 0, err
+		}
+	}
 	if err := s.records().replaceEnd(r, old[x.Keep:], entries); err != nil {
 		return 0, err
 	}
@@ -102,7 +107,7 @@ func (s *groupWriter) openForRewrite(w *RecordWrite) (*jobRecord, Outcome, error
 	if err != nil {
 		return nil, 0, err
 	}
-	if r == nil || r.outcome != 0 {
+	if !r.written() || r.outcome != 0 {
 		return nil, Already, nil
 	}
 	return r, 0, nil
@@ -148,7 +153,7 @@ func (s *groupWriter) startedInOtherGroup(pos base.Position) (bool, error) {
 		if err != nil {
 			return false, err
 		}
-		if r != nil && r.outcome == 0 {
+		if r.written() && r.outcome == 0 {
 			return true, nil
 		}
 	}

@@ -1,6 +1,7 @@
 // The page of one job: its status, what it waits for, its error, its steps, its arguments and its result.
 import { actionButtons, confirmJobAction } from './actions.js';
 import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
+import { attemptsView, describeWaitReason } from './attempts.js';
 import { argumentsText, headerText, isWorkflow, prettyJSON, taskName, withoutEnvelope } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
 import { findJobs, isOpenWait, isUnfinished, isWork, readJob, statusBadge, updateChildren } from './record.js';
@@ -25,7 +26,6 @@ let reference = place; // Once the job is found, this is its position, so the pa
 let namesakes = 0;
 let job; // the result of readJob, with the fields that actions.js needs, and its event as `stored`
 let attempt = {}; // the job's entry in Jobs/List
-let paused; // undefined until loadPaused has asked
 const expanded = new Set();
 
 async function locate() {
@@ -73,7 +73,6 @@ const load = poll(requireFound(async () => {
   if (attempt.version !== attemptVersion()) attempt = {};
   show();
   loadAttempt();
-  if (paused === undefined) loadPaused();
 }));
 
 const attemptVersion = () => [job.listedState, job.status, job.failures, job.endedMs].join();
@@ -93,14 +92,6 @@ const loadAttempt = poll(async () => {
   show();
 });
 
-// loadPaused asks every partition, so it has its own loop, which cannot delay the job.
-const loadPaused = poll(async () => {
-  if (job?.status !== 'ready') return;
-  const described = await unlessMissing(call('Groups/Describe', { topic, group }));
-  paused = !!described?.group.policy.paused;
-  showWaits();
-});
-
 const mono = text => text && el('bdi', { class: 'mono' }, text);
 const block = (name, text) => el('pre', { dir: 'auto', tabindex: 0, 'aria-label': name }, text);
 const heading = (...title) => el('div', { class: 'over' }, el('h2', {}, ...title));
@@ -117,6 +108,7 @@ function show() {
   showWaits();
   showError();
   showSteps();
+  showAttempts();
   showData();
   showDetails();
 }
@@ -164,8 +156,8 @@ function showWaits() {
   const next = +nextMs ? `in ${timeLeft(nextMs)}, at ${formatUTC(nextMs)}` : 'later';
   const general = {
     pending: `Runs ${next}.`,
-    ready: paused ? `The ${group === queueGroup ? 'queue' : 'group'} is paused. The job waits until you resume it.`
-      : 'Waits for a free worker, a limit, or an earlier job with its key.',
+    ready: describeWaitReason(job.waitsFor, group === queueGroup ? 'queue' : 'group'),
+    cancelled: job.expired && 'Expired: it could not start in time.',
     backoff: `The next attempt starts ${next}.`,
     snoozed: !lines.length && `A worker has postponed the job. It runs again ${next}.`,
     finished: 'The job has ended, but its outcome is not stored. Either a worker acked it, or it was skipped, or it was dead and then purged.',
@@ -222,6 +214,12 @@ function showSteps() {
   if (!rows.length) return;
   const originMs = hasHistory || status === 'pending' ? undefined : dueMs();
   render($('#steps'), ...stepsView(rows, originMs, expanded, rewindableRows(job)));
+}
+
+function showAttempts() {
+  const { attempts = [] } = job;
+  $('#attempts').hidden = !attempts.length;
+  render($('#attempts'), ...attemptsView(attempts));
 }
 
 function describeDeletion() {
