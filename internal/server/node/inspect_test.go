@@ -235,8 +235,7 @@ func TestInspectReadsEverythingAndChangesNothing(t *testing.T) {
 		for _, request := range requests {
 			request = complete.Replace(request)
 			for _, user := range []string{"support", "worker"} {
-				_, err := s.callJSON(t, user, method, request)
-				if err != nil && grpcstatus.Code(err) != codes.Unimplemented {
+				if _, err := s.callJSON(t, user, method, request); err != nil {
 					t.Errorf("%s calls %s %s: %v", user, method, request, err)
 				}
 			}
