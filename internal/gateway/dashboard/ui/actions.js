@@ -142,9 +142,12 @@ const actions = {
   },
 };
 
+// These changes affect all groups, so they need the grant of the event's publisher.
+const publishActions = ['signal', 'cancel', 'force'];
+
 // actionButtons returns a button for each change that applies to a job.
 export const actionButtons = job => Object.entries(actions).filter(([, action]) => action.applies(job))
-  .map(([name, { verb, danger }]) => el('button', { type: 'button', 'data-id': name, 'data-action': name, class: danger && 'danger' }, verb + '…'));
+  .map(([name, { verb, danger }]) => el('button', { type: 'button', 'data-id': name, 'data-action': name, 'data-needs': publishActions.includes(name) ? 'publish' : 'subscribe', class: danger && 'danger' }, verb + '…'));
 
 // recheck returns the job as it is now, because it may have advanced while the dialog was open. It
 // fails if the action no longer applies. A dead letter needs no check, because its number is a condition.

@@ -2,6 +2,7 @@
 // calls the same public API as any other program; see docs/developing/http-api.md.
 import { groupURL, queueGroup } from './links.js';
 import { login } from './login.js';
+import { wantsOverview } from './permissions.js';
 import { $, pageURL, formatClock, el, render, now, setNow, sentence } from './words.js';
 
 // Failure is an error to show to the user: a node returned an error or did not respond, or the
@@ -36,7 +37,10 @@ async function post(method, request, accept, timeout = 15_000) {
   try { errorBody = JSON.parse(body); } catch { /* not JSON, so the response did not come from a node */ }
   if (!errorBody.message && response.status >= 500) throw unanswered(method, request, 'a proxy has responded with HTTP status ' + response.status);
   const { remedy, reason } = errorBody.details?.[0]?.debug ?? {};
-  if (reason === 'unauthenticated') login();
+  if (reason === 'unauthenticated') {
+    login();
+    throw new Failure(errorBody.message, 'log in', reason); // The node's remedy is for programs.
+  }
   throw new Failure(errorBody.message || 'this node responded with HTTP status ' + response.status, remedy, reason || errorBody.code);
 }
 
@@ -55,6 +59,7 @@ export let lastOverview = {};
 // overview fetches the cluster's problems and load statistics. Every page polls it, because it also
 // sets the page's clock and the problem count in the navigation bar.
 export async function overview() {
+  if (!await wantsOverview()) return lastOverview;
   const o = await call('Cluster/Overview');
   lastOverview = o;
   if (+o.madeMs) setNow(+o.madeMs);

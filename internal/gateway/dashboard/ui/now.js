@@ -5,6 +5,7 @@ import { call, poll, overview } from './api.js';
 import { formatCount } from './backlog.js';
 import { toBar } from './events.js';
 import { groupLink, groupURL, queueGroup, queueLink } from './links.js';
+import { mayOnTopic } from './permissions.js';
 import { confirmPause } from './pause.js';
 import { Timeline, sparkline, lineChart, meter } from './timeline.js';
 import { $, $$, el, render, describeBackup, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, DAY } from './words.js';
@@ -41,6 +42,7 @@ const maxAdvice = 3; // `almanac cluster status` shows the rest
 
 const load = poll(async () => {
   latest = await overview();
+  for (const g of latest.groups ?? []) g.mayResume = g.state === 'GROUP_STATE_PAUSED' && await mayOnTopic('subscribe', g.topic);
   const { problems = [], nodes = [], topics = [], missing = [] } = latest, up = nodes.filter(n => n.node.alive).length;
   const { failingGroups = [] } = latest, newDead = failingGroups.filter(hasNewDead).length;
   const empty = !problems.length && nodes.length > 0 && !latest.topicsTotal && await hasNoKeys();
@@ -112,7 +114,7 @@ function problemRow(p) {
   const subject = g.group === queueGroup ? ['Queue ', queueLink(g.topic)] : ['Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic)];
   return line(g.topic + '/' + g.group, kind, colour,
     [el('b', {}, ...subject, sentence(reason)), ` ${plural(+g.lag, g.group === queueGroup ? 'job' : 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],
-    ...(kind === 'Paused' ? [el('button', { type: 'button', 'data-topic': g.topic, 'data-group': g.group }, 'Resume…')] : []));
+    ...(g.mayResume ? [el('button', { type: 'button', 'data-topic': g.topic, 'data-group': g.group }, 'Resume…')] : []));
 }
 
 // withLinks splits a sentence into DOM children, and turns the IDs of the problem's nodes and

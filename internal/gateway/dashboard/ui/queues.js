@@ -4,6 +4,7 @@ import { backlogOf, countStates, formatCount } from './backlog.js';
 import { states } from './events.js';
 import { groupURL, queueGroup, queueLink } from './links.js';
 import { splitPage, pager } from './pages.js';
+import { hiddenNote } from './permissions.js';
 import { $, el, render, plural } from './words.js';
 
 // Each queue takes several calls, so a page is short.
@@ -55,7 +56,7 @@ const loadNames = poll(async () => {
   const changed = JSON.stringify(shown) !== JSON.stringify(names);
   names = shown;
   pages.show(next);
-  const all = total ? plural(total, 'queue') : 'There are no queues yet. Your program creates one when it first enqueues a task or a workflow.';
+  const all = total ? plural(total, 'queue') : await hiddenNote('queue') || 'There are no queues yet. Your program creates one when it first enqueues a task or a workflow.';
   render($('#count'), contains ? plural(total, 'match', 'matches') : all);
   show();
   if (changed) loadCounts();

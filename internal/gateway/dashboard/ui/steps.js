@@ -133,7 +133,7 @@ function item(axis, row, expanded, rewindable) {
   return el('li', { 'data-id': id },
     line(axis, row, [toggle(el('bdi', {}, printable(row.name))), el('span', { class: 'quiet' }, row.kind)]),
     expanded.has(id) ? details(row) : '',
-    offersRewind ? el('p', { class: 'rewind' }, el('button', { type: 'button', 'data-action': 'rewind' }, 'Retry from here…')) : '',
+    offersRewind ? el('p', { class: 'rewind', 'data-needs': 'subscribe' }, el('button', { type: 'button', 'data-action': 'rewind' }, 'Retry from here…')) : '',
     ...children.map(child => childLine(axis, row, child, row.children.indexOf(child))),
     hasMore ? el('p', { class: 'more' }, toggle(`Show all ${int(row.children.length)} children`)) : '');
 }
