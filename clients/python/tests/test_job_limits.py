@@ -1,11 +1,13 @@
 """A job's own `attempts`, and `expires`."""
 
+import asyncio
+import time
 from datetime import datetime, timedelta, timezone
 
 import pytest
 from workflows import TIMEOUT, error_of, fail
 
-from almanac import JobError, Retry, StepError
+from almanac import AsyncAlmanac, JobError, Retry, StepError, api
 from almanac._core.job_headers import decode_attempts
 
 HOUR = timedelta(hours=1)
@@ -104,6 +106,35 @@ def test_late_job_expires_without_running(almanac_node, until):
     assert waiting.result(TIMEOUT) == ["cancelled", True, raised.value.message]
     assert ran == ["patient"]
     assert sorted(job.json()["args"] for job in queue.jobs.list(state="expired")) == [["child"], ["late"]]
+
+
+def test_worker_does_not_start_a_job_that_has_expired_behind_another(proxy, name):
+    runs = []
+
+    def expire_soon(_, forward):
+        events = []
+        while len(events) < 2:  # Both jobs must arrive in one poll.
+            results = api.ReceiveAnyResponse.FromString(forward()[1]).results
+            events += [event for result in results for event in result.events]
+        events[1].expires_in_ms = 1
+        return 200, api.ReceiveAnyResponse(results=[api.ReceiveResult(events=events)]).SerializeToString()
+
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint) as client:
+            queue = client.queue(name, partitions=1)
+
+            @queue.task
+            async def block():
+                runs.append((client.current_job().id, client.current_job().attempt))
+                time.sleep(0.01)  # noqa: ASYNC251
+
+            _, late = await queue.enqueue_many(block.using(id=id).prepare() for id in ("first", "late"))
+            async with client.start_serving([queue]):
+                await late.result(TIMEOUT)
+
+    proxy.script("ReceiveAny", expire_soon)
+    asyncio.run(main())
+    assert runs == [("first", 1), ("late", 2)]
 
 
 @pytest.mark.parametrize(

@@ -38,6 +38,15 @@ def test_retry_waits_for_its_delay_and_stores_its_cause(node, almanac, name, unt
         assert_waits(node, handle.info(), DAY)
 
 
+def test_retry_does_not_shorten_the_backoff_of_a_parallel_step(node, almanac, name, until):
+    queue = almanac.queue(name, backoff=3600)
+    handle = queue.workflow(name="w")(lambda flow: flow.all({"a": lambda: throttled(0), "b": fail})).enqueue()
+    with almanac.start_serving([queue]):
+        until(lambda: handle.info().failures)
+    assert handle.info().failures == 1
+    assert handle.info().next_run - node.now() > timedelta(minutes=30)
+
+
 def test_retry_works_in_a_plain_asyncio_worker(node, almanac, topic, until):
     async def handle(job):
         try:

@@ -10,8 +10,9 @@ MAX_DELAY_MS = 365 * 86_400_000
 class Limits:
     timeout: float | None = None
     attempts: int | None = None
-    backoff_ms: int = 0  # 0 leaves the delay to the group
+    backoff_ms: int = 0
     max_backoff_ms: int = 0
+    has_own_backoff: bool = False  # Otherwise the group chooses the delay.
     declared_attempts: int = 0  # the task's number, if the job has its own
 
     def with_attempts(self, own: int | None) -> "Limits":

@@ -277,9 +277,7 @@ class QueueSpec:
         policy = override_policy(override_policy(_DEFAULT_POLICY, self._policy), backoff)
         if policy["backoff_ms"] > policy["backoff_max_ms"]:
             raise ValueError("backoff must not exceed max_backoff")
-        if not backoff:
-            return Limits(timeout, attempts)
-        return Limits(timeout, attempts, policy["backoff_ms"], policy["backoff_max_ms"])
+        return Limits(timeout, attempts, policy["backoff_ms"], policy["backoff_max_ms"], has_own_backoff=bool(backoff))
 
     def _counts(self, at_least: int) -> dict[str, Any]:
         """Return the group's limits under which each task can use all its attempts."""
@@ -308,8 +306,8 @@ class QueueSpec:
     async def _sync_group(self) -> None:
         existing = await self._open_group()
         wanted = override_existing(existing, self._policy)
-        if self.has_exclusive_keys and existing.mode != api.GROUP_MODE_ORDERED:
-            wanted.setdefault("key_in_flight", 0)  # An earlier limit could contradict the order.
+        if self.has_exclusive_keys and existing.key_in_flight > 1:
+            wanted.setdefault("key_in_flight", 0)  # That limit contradicts the order.
         if existing.dead_retention_ms == _OLD_DEAD_RETENTION_MS:
             wanted.setdefault("dead_retention_ms", 0)
         changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}

@@ -135,7 +135,8 @@ def _failure(job: Job, error: str, *, hopeless: bool, delay_ms: int = 0) -> api.
         return api.DeliveryUpdate(
             id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error, exhausted=not hopeless
         )
-    delay_ms = delay_ms or job._limits.delay_ms(job.failures + 1)
+    if not delay_ms and job._limits.has_own_backoff:
+        delay_ms = job._limits.delay_ms(job.failures + 1)
     return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=error, duration_ms=delay_ms)
 
 

@@ -119,6 +119,8 @@ class Consumer:
             raise JobLost
         if self._stopping.done():
             raise JobLost
+        if lease.too_late_to_start:
+            raise Snooze(0)  # The node decides whether the job has expired.
         started.set_result(None)
         current_handler.set(asyncio.current_task())
         if self._source.results:

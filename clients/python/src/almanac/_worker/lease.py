@@ -32,6 +32,7 @@ class Lease:
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
+        self._received_at = time.monotonic()
         self._checked_at = -math.inf  # when `confirm` last returned
         self._keeper: asyncio.Task[None] | None = None
         self._watcher: asyncio.TimerHandle | None = None
@@ -52,6 +53,11 @@ class Lease:
         """
         now = time.monotonic()
         return now - self._confirmed_at > self._duration / 3 and now - self._checked_at > self._duration / 10
+
+    @property
+    def too_late_to_start(self) -> bool:
+        """Whether the job has expired since its arrival, as when other handlers block the loop."""
+        return 0 < self.delivery.expires_in_ms / 1000 < time.monotonic() - self._received_at
 
     def lost_by_blocking(self) -> bool:
         """Report whether the time is up because a blocked event loop has delayed extensions."""

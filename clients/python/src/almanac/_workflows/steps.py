@@ -2,14 +2,12 @@
 
 import asyncio
 import logging
-import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from almanac._core.errors import AlmanacError
 from almanac._core.verdicts import (
     JobLost,
-    Retry,
     Snooze,
     is_give_up,
     is_interruption,
@@ -110,13 +108,17 @@ class Steps:
             await asyncio.wait(self.running)
 
     def reason_to_retry(self) -> Exception | None:
-        """Return the longest `Retry` of an open step, the first failure, or the longest snooze."""
+        """Return the failure of an open step with the longest delay, or else the longest snooze."""
         errors = [error for call, error in self._errors.items() if call in self._replay.open]
         errors += [Snooze(pause_ms / 1000) for pause_ms in map(self._pause_ms, self._replay.open) if pause_ms]
-        retries: list[Retry] = [error for error in errors if is_retry(error)]
-        if retries:
-            return max(retries, key=lambda retry: retry.delay_ms)
-        return max(errors, key=lambda error: error.delay_ms if is_snooze(error) else math.inf, default=None)
+        backoff_ms = self._job._limits.delay_ms(self._job.failures + 1)
+
+        def rank(error: Exception) -> tuple[bool, int]:
+            if is_snooze(error):
+                return False, error.delay_ms
+            return True, error.delay_ms if is_retry(error) else backoff_ms
+
+        return max(errors, key=rank, default=None)
 
     async def store_snoozes(self) -> None:
         """Keep a timer, or the retry of another step, from ending the snoozes of this attempt."""
