@@ -15,8 +15,6 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-const hourMS = 3_600_000
-
 // jobCounts has the numbers of pending, ready, running, delayed and dead jobs.
 type jobCounts [5]uint64
 
