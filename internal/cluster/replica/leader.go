@@ -331,7 +331,9 @@ func (l *leaderState) applied(now clock.Mono) {
 		l.groupsIndex = l.r.state.Applied.Index
 	}
 	if fx.Acked+fx.Failed+fx.Dead+fx.Expired > 0 {
-		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead, Expired: fx.Expired})
+		l.r.opts.Observe.Settled(observe.Settled{
+			Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead, Expired: fx.Expired,
+		})
 	}
 	// Count the events that transactions have just committed against the rate limit. Events outside
 	// transactions were already counted before they were proposed.

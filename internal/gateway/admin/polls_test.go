@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"errors"
+	"maps"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -50,4 +51,28 @@ func TestGroupHourCountsPollsAndTransactions(t *testing.T) {
 		{Id: 1}, {Id: 2, Response: &almanacv1.StreamReply_Error{Error: &almanacv1.Error{Code: 10}}},
 	}})
 	want("a commit on a stream", 2, 7)
+}
+
+func TestCountSettledCountsEveryResult(t *testing.T) {
+	done := &almanacv1.Settled{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DONE}
+	dead := &almanacv1.Settled{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DEAD}
+	extended := &almanacv1.Settled{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED}
+	failed := &almanacv1.Settled{Error: &almanacv1.Error{}}
+	s := New(Options{})
+	s.CountSettled("t", "g", []*almanacv1.Settled{done, done, dead, extended, extended, failed, failed, done})
+	families, err := s.registry.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	got := map[string]float64{}
+	for _, f := range families {
+		for _, m := range f.GetMetric() {
+			if n := m.GetCounter().GetValue(); f.GetName() == "almanac_events_acked_total" && n > 0 {
+				got[m.GetLabel()[0].GetValue()] = n
+			}
+		}
+	}
+	if want := map[string]float64{"done": 3, "dead": 1, "failed": 2}; !maps.Equal(got, want) {
+		t.Errorf("the counts are %v, not %v", got, want)
+	}
 }
