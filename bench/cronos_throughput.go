@@ -29,7 +29,11 @@ var throughputServerFlags = []string{
 	"-max-in-flight=10000", "-tracing-enabled=false",
 }
 
-func cronosThroughputMeasure(s system) measure {
+func throughputName(batch int) string {
+	return fmt.Sprintf("CronosDB's production benchmark, batches of %d", batch)
+}
+
+func cronosThroughputMeasure(s system, batch int) measure {
 	run := func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 		if err := c.prepareForCronos(ctx, throughputTopic, throughputPartitions); err != nil {
 			return nil, err
@@ -39,7 +43,7 @@ func cronosThroughputMeasure(s system) measure {
 			named = append(named, fmt.Sprintf("node%d=%s", i+1, address))
 		}
 		_, err := output(ctx, c.dir, filepath.Join(b.programs.cronosDB, cronosThroughput), "-dir="+c.dir, "-seconds=5",
-			fmt.Sprintf("-plan=%d:%d", cronosBatch, throughputPublishers), "-nodes="+strings.Join(named, ","))
+			fmt.Sprintf("-plan=%d:%d", batch, throughputPublishers), "-nodes="+strings.Join(named, ","))
 		if err != nil {
 			return nil, err
 		}
@@ -50,7 +54,7 @@ func cronosThroughputMeasure(s system) measure {
 		rate, err := parseThroughputReport(report)
 		return figures{"rate": rate}, err
 	}
-	return measure{system: s, name: "CronosDB's production benchmark", run: run}
+	return measure{system: s, name: throughputName(batch), run: run}
 }
 
 // parseThroughputReport returns the median of the delivered events per second. The program runs

@@ -109,12 +109,18 @@ func (h *headline) cronosDB() {
 	ph := phase{name: "CronosDB"}
 	h.compareRates("CronosDB's load tester", cronosPublishers, 1,
 		ph.add(cronosTesterMeasure(oneNode)), "CronosDB", ph.add(cronosTesterMeasure(oneCronosDB)))
-	theirs := ph.add(cronosThroughputMeasure(cronosDB))
-	h.compareRates("CronosDB's production benchmark", throughputPublishers, nodes,
-		ph.add(cronosThroughputMeasure(almanac)), "CronosDB", theirs)
-	h.compareRates("CronosDB's production benchmark, with `cronos-send-batches`", throughputPublishers, nodes,
-		ph.add(cronosThroughputMeasure(packing)), "CronosDB", theirs)
 	h.phases = append(h.phases, ph)
+	// Each size needs new clusters, because the program uses the same message IDs in every run.
+	for _, batch := range []int{100, 1000} {
+		name := throughputName(batch)
+		ph := phase{name: name}
+		theirs := ph.add(cronosThroughputMeasure(cronosDB, batch))
+		h.compareRates(name, throughputPublishers, nodes,
+			ph.add(cronosThroughputMeasure(almanac, batch)), "CronosDB", theirs)
+		h.compareRates(name+", with `cronos-send-batches`", throughputPublishers, nodes,
+			ph.add(cronosThroughputMeasure(packing, batch)), "CronosDB", theirs)
+		h.phases = append(h.phases, ph)
+	}
 }
 
 func (h *headline) nodeJS() {
