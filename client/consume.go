@@ -42,7 +42,8 @@ type ConsumeFailure struct {
 //
 // If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and
 // calls f with each half. It nacks an event only when a batch of just that event fails. The event
-// is then redelivered after a delay, or moves to the dead-letter queue if it has failed too often.
+// is then redelivered after its backoff or the delay of [Retry], or moves to the dead-letter queue
+// if it has failed too often.
 //
 // A transient error of the cluster, such as a range without a quorum or a full disk, does not count
 // as a failure of an event. Consume keeps the batch and retries it until ctx ends. If the range of
@@ -217,9 +218,10 @@ var (
 // fail handles a batch that failed with err. If the batch has a single event, fail nacks it.
 // Otherwise it splits the batch in half, to retry each half.
 func (k *consumer) fail(events []*Event, err error) error {
+	nack := NackOptions{Error: strings.ToValidUTF8(err.Error(), "\uFFFD"), Delay: retryDelay(err)}
 	if len(events) > 1 {
 		k.bisect(events)
-	} else if err := k.s.Nack(NackOptions{Error: strings.ToValidUTF8(err.Error(), "\uFFFD")}, events...); err != nil {
+	} else if err := k.s.Nack(nack, events...); err != nil {
 		return err
 	}
 	k.report(ConsumeFailure{Err: err, Events: events, Nacked: len(events) == 1})

@@ -54,6 +54,13 @@ func welcomeUser(ctx context.Context, c *client.Client) error {
 	return err
 }
 
+func cancelJobsOfKey(ctx context.Context, c *client.Client) error {
+	waiting := mail.Jobs(client.StatusPending, client.StatusReady).WithKey("ada")
+	result, err := waiting.Cancel(ctx, c) // or List, Count, Retry, Delete, ForceCancel
+	fmt.Println(result.Changed, "jobs were cancelled")
+	return err
+}
+
 var (
 	shop     = client.NewQueue("shop", client.QueueOptions{})
 	purchase = client.NewWorkflow[string, string](shop, "purchase", client.TaskOptions{})
@@ -202,4 +209,4 @@ func compareAndSwapWithEtcd(ctx context.Context) error {
 }
 
 // These functions need a node on the default port, so the tests compile them but do not run them.
-var _ = []any{connectAndRun, serveMail, welcomeUser, compareAndSwapWithEtcd}
+var _ = []any{connectAndRun, serveMail, welcomeUser, cancelJobsOfKey, compareAndSwapWithEtcd}

@@ -110,6 +110,11 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 	if e := cmp.Or(rpcerr.FromStatus(checkPublish(ctx, topic, events...)), checkEvents(request, events)); e != nil {
 		return results, failRest(results, e)
 	}
+	for i := range events {
+		if refused := e.c.checkLimitLevel(ctx, events[i].Headers); refused != nil {
+			return results, failRest(results, refused)
+		}
+	}
 	deadline, _ := ctx.Deadline()
 	began := time.Now()
 	failed := e.c.pool.Publish(ctx, request, func(response *almanacv1.PublishResponse, failure *Error) *Error {

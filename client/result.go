@@ -21,6 +21,7 @@ type JobError struct {
 	Status  almanacv1.JobStatus // dead, cancelled, finished or unknown
 	Message string              // the last error of a dead job
 	Job     string              // the string of the handle, if [Handle.Result] has returned the error
+	Expired bool                // the job is cancelled because it could not start in time
 }
 
 // Error implements error.
@@ -39,6 +40,9 @@ func (e *JobError) explanation() string {
 		}
 		return "the job is dead: " + e.Message
 	case almanacv1.JobStatus_JOB_STATUS_CANCELLED:
+		if e.Expired {
+			return "the job has expired, because it could not start in time"
+		}
 		return "the job was cancelled"
 	case almanacv1.JobStatus_JOB_STATUS_FINISHED:
 		return "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired"
@@ -56,7 +60,7 @@ func Result[R any](ctx context.Context, c *Client, topic, group string, event Ev
 		return zero, err
 	}
 	if status := resultStatus(record); status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
-		return zero, &JobError{Status: status, Message: record.Error}
+		return zero, &JobError{Status: status, Message: record.Error, Expired: record.Expired}
 	}
 	return decodeValue[R](values.Strict, "the job's result", record.Result)
 }

@@ -67,6 +67,9 @@ func (s *Schedules) Put(ctx context.Context, topic, name string, d ScheduleDefin
 			Remedy: "use an interval of at least one second, such as 5*time.Minute",
 		}
 	}
+	if e := s.c.checkLimitLevel(ctx, d.Headers); e != nil {
+		return ScheduleChange{}, e
+	}
 	run := (&NewEvent{Headers: d.Headers}).proto()
 	request := &almanacv1.SchedulesPutRequest{
 		Topic: topic, Name: name, RequestId: &almanacv1.RequestId{},

@@ -42,7 +42,8 @@ type SubscribeOptions struct {
 	// group with a limit on its rate or its events in flight, the subscription prefetches only the
 	// events that the application will take within a few milliseconds.
 	Prefetch int
-	// Member is this member's name in lists of running events. By default, they show its address.
+	// Member is this member's name in lists of running events, and in a job's attempts. The default
+	// is HOST:PID for a worker, and otherwise the member's address.
 	Member string
 }
 
@@ -201,7 +202,7 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for now := time.Now(); len(batch) < limit; {
-		e := s.inbox.next(now)
+		e := s.prefetch.take(now)
 		if e == nil {
 			break
 		}

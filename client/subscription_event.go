@@ -41,6 +41,8 @@ type Event struct {
 	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
 	taken      uint64 // how many events the application received from the subscription before this one
 	job        *job   // nil unless a worker runs the event
+
+	expiresIn time.Duration // from ReceivedAt; 0 if the event does not expire
 }
 
 // Lateness returns the time between the event's due time and its arrival at the client. It is

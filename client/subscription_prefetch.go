@@ -41,7 +41,7 @@ func (p *prefetcher) tryNext(counted *int, accepted int) (*Event, error) {
 	p.started = true
 	now := time.Now()
 	p.noteProgress(now)
-	e := p.inbox.next(now)
+	e := p.take(now)
 	if e != nil {
 		accepted = 0
 	}
@@ -52,6 +52,18 @@ func (p *prefetcher) tryNext(counted *int, accepted int) (*Event, error) {
 	}
 	p.signal()
 	return e, nil
+}
+
+// take returns the next queued event, or nil. It gives back those that have expired in the inbox,
+// which the cluster then ends. The caller must hold p.mu.
+func (p *prefetcher) take(now time.Time) *Event {
+	for {
+		e := p.inbox.next(now)
+		if e == nil || !e.expired() {
+			return e
+		}
+		p.giveBack(e)
+	}
 }
 
 // noteProgress records that the application is active. That does not undo a stall, during which the
@@ -214,11 +226,12 @@ func (p *prefetcher) returnSurplus() {
 	p.session.Wake()
 }
 
-func (p *prefetcher) joinPool(arrived chan struct{}) {
+func (p *prefetcher) joinPool(arrived chan struct{}, slots float64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.arrived = arrived
 	p.pool = resting
+	p.inbox.demand.slots = slots
 }
 
 // ask requests an event for a free slot, and reports whether the subscription has rested.
@@ -271,6 +284,7 @@ type demand struct {
 	waiting  int           // number of events that the blocked calls of Next and NextBatch accept
 	batch    int           // number of events that the latest of those calls accepted
 	handling time.Duration // moving average of the time from taking an event to its ack; 0 if unknown
+	slots    float64       // the queue's share of the slots of a worker with weights; otherwise 0
 	// recent counts the acks in the current and the previous period of surplusTimeout.
 	recent      [2]int
 	periodBegan time.Time
@@ -310,7 +324,9 @@ func (d *demand) update(taken uint64) bool {
 	}
 	ahead := 0
 	if d.advance(time.Now()); d.handling > 0 {
-		ahead = min(int(demandHorizon/d.handling)*d.batch, d.recent[0]+d.recent[1])
+		ahead = int(demandHorizon/d.handling) * d.batch
+		ahead = max(ahead, int(d.slots*float64(demandHorizon)/float64(d.handling)))
+		ahead = min(ahead, d.recent[0]+d.recent[1])
 	}
 	d.wanted = max(d.wanted, taken+uint64(d.waiting+ahead))
 	return d.reported == nil || *d.reported != d.wanted

@@ -124,8 +124,8 @@ func (s streamHandler) event(d *almanacv1.Delivery, now time.Time) Event {
 		Topic: s.options.Topic, Partition: d.GetPartition(), Position: position(d.GetPosition()),
 		MessageID: d.GetMessageId(), OrderingKey: d.GetOrderingKey(), Payload: d.GetPayload(),
 		Attempt: d.GetAttempt(), Replayed: d.GetReplayed(), Failures: d.GetFailures(), ReceivedAt: now,
-		Unanswered: d.GetUnanswered(),
-		group:      s.options.Group, groupID: s.session.GroupID(), generation: d.GetGeneration(),
+		Unanswered: d.GetUnanswered(), expiresIn: wire.Duration(d.GetExpiresInMs()),
+		group: s.options.Group, groupID: s.session.GroupID(), generation: d.GetGeneration(),
 	}
 	for _, h := range d.GetHeaders() {
 		e.Headers = append(e.Headers, Header{Name: h.GetName(), Value: h.GetValue()})

@@ -44,6 +44,8 @@ type TaskOptions struct {
 	// NoOverlap skips a run of the cron rule while the previous one is unfinished, so that runs
 	// neither overlap nor pile up while no worker runs.
 	NoOverlap bool
+	// Expires applies to the runs of the cron rule, and is the default of [EnqueueOptions.Expires].
+	Expires time.Duration
 }
 
 // Task is the declaration of a kind of job with the argument A and the result R, which travel as
@@ -88,7 +90,7 @@ type TaskHandler struct {
 }
 
 // Handler binds the task to a function. Its context and its error mean the same as in
-// [Events.Work], so it can use steps, [Snooze] and [GiveUp].
+// [Events.Work], so it can use steps, [Retry], [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 	return t.bind(func(ctx context.Context, j *job) (zero R, _ error) {
 		argument, err := argumentOf[A, R](values.Strict, j, j.event.Payload)
@@ -160,6 +162,8 @@ func (d *declaration) check() error {
 		return rpcerr.Invalid("task %q: the prefix %q is reserved", d.name, history.TaskPrefix)
 	case o.Backoff < 0 || o.MaxBackoff < 0 || o.Timeout < 0:
 		return rpcerr.Invalid("task %q: the backoff and the timeout must not be negative", d.name)
+	case o.Expires < 0:
+		return rpcerr.Invalid("task %q: Expires must not be negative", d.name)
 	case max(o.Backoff, o.MaxBackoff) > maxNackDelay:
 		return rpcerr.Invalid("task %q: the backoff must not exceed 365 days", d.name)
 	case o.MaxBackoff != 0 && o.MaxBackoff < o.Backoff:
@@ -187,7 +191,8 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	if n >= d.attempts() {
 		return exhausted(err)
 	}
-	if d.options.Backoff == 0 && d.options.MaxBackoff == 0 {
+	usesGroupBackoff := d.options.Backoff == 0 && d.options.MaxBackoff == 0
+	if usesGroupBackoff || retryDelay(err) > 0 {
 		return err
 	}
 	first, limit := backoffRange(d.options.Backoff, d.options.MaxBackoff,

@@ -74,12 +74,15 @@ func (q *servedQueue) putCronRule(ctx context.Context, d *declaration) error {
 	if err != nil && ReasonOf(err) != ReasonNotFound {
 		return err
 	}
-	if sameTimes(&old, &d.options) && headerValue(old.Headers, headerTask) == d.header() && isCronRule(&old) {
+	expiry := limitHeaders(0, d.options.Expires)
+	sameRuns := isCronRule(&old) && headerValue(old.Headers, headerTask) == d.header() &&
+		headerValue(old.Headers, headerExpires) == headerValue(expiry, headerExpires)
+	if sameRuns && sameTimes(&old, &d.options) {
 		return nil
 	}
 	_, err = q.c.Schedules.Put(ctx, q.name, cronPrefix+d.name, ScheduleDefinition{
 		Cron: d.options.Cron, TimeZone: d.options.TimeZone, NoOverlap: d.options.NoOverlap,
-		Headers: []Header{{headerTask, []byte(d.header())}, {headerCron, []byte("1")}},
+		Headers: append([]Header{{headerTask, []byte(d.header())}, {headerCron, []byte("1")}}, expiry...),
 	})
 	return err
 }

@@ -88,7 +88,8 @@ func (h Handle[R]) Event() EventRef {
 }
 
 // Result is like the function [Result], but also waits while the job is unknown, because it may
-// still be in a transaction. Only ctx ends the wait for a job that was rolled back or has expired.
+// still be in a transaction. Only ctx ends the wait for a job that was rolled back or is past
+// its retention.
 //
 // It fails with ReasonInvalid if the handle comes from an enqueue with both an ID and a Database.
 func (h Handle[R]) Result(ctx context.Context) (R, error) {
@@ -121,8 +122,7 @@ func (h Handle[R]) Result(ctx context.Context) (R, error) {
 	}
 }
 
-// Describe returns the job's status, progress and last error, and whether it is a workflow that is
-// cancelling. The status is unknown while the job or its queue does not exist.
+// Describe is like [Handle.State], but returns the API's message.
 func (h Handle[R]) Describe(ctx context.Context) (*almanacv1.JobRecord, error) {
 	c, err := h.client(ctx)
 	if err != nil {

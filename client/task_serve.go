@@ -18,6 +18,11 @@ type ServeOptions struct {
 	StopTimeout time.Duration // see WorkOptions
 	Member      string        // see SubscribeOptions
 	Middleware  []Middleware  // the outermost first
+	// Weights replaces the strict order of the queues, and must then include all of them. While
+	// several have backlogs, their jobs start in proportion to these positive numbers. An idle
+	// queue leaves its share to the others, and saves no credit. A queue with a Rate or MaxInFlight
+	// prefetches little, and so gets less than its share of slots that become free together.
+	Weights map[*Queue]float64
 }
 
 // Middleware wraps each attempt of a job, even if its task is unknown. It should return the error
@@ -34,10 +39,10 @@ type Middleware func(ctx context.Context, e *Event, next func(context.Context) e
 // It serves workflows too. When ctx ends, those finish their running steps, and continue on another
 // worker.
 //
-// Queues have priority in the order of their first handlers: a free slot takes a job from the first
-// queue that has delivered one. Later queues can therefore starve. The worker prefetches jobs from
-// each queue, and returns those that it has not started within a second. It asks a queue that
-// limits its rate or its running jobs only when a slot is free.
+// Without weights, queues have priority in the order of their first handlers: a free slot takes a
+// job from the first queue that has delivered one. Later queues can therefore starve. The worker
+// prefetches jobs from each queue, and returns those that it has not started within a second. It
+// asks a queue that limits its rate or its running jobs only when a slot is free.
 //
 // A job of an unknown task is snoozed for a newer worker, and reported to Options.Warn. A job
 // without a task's name, or whose argument cannot be decoded, becomes a dead letter. If a task has
@@ -51,15 +56,23 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 	if err != nil {
 		return err
 	}
+	shares, err := sharesOf(queues, o.Weights)
+	if err != nil {
+		return err
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends the retries of cron rules
 	byName := map[string]*servedQueue{}
 	w := newWorker(&work, func(e *Event) jobPlan { return byName[e.Topic].plan(ctx, e, o.Middleware) })
+	w.shares = shares
 	var groups []workerGroup
 	for i, q := range queues {
 		byName[q.name] = q
 		group := SubscribeOptions{Topic: q.name, Group: QueueGroup, Member: o.Member}
-		if i < len(queues)-1 {
+		switch {
+		case shares != nil && len(queues) > 1:
+			group.Prefetch = weightedPrefetch(w.concurrency, shares[i])
+		case i < len(queues)-1:
 			group.Prefetch = priorityPrefetch(w.concurrency)
 		}
 		groups = append(groups, workerGroup{group, q.setUp})
@@ -125,6 +138,7 @@ func (q *servedQueue) setUp(ctx context.Context) (err error) {
 // plan decides what to do with an event of the queue.
 func (q *servedQueue) plan(serving context.Context, e *Event, middleware []Middleware) jobPlan {
 	h := q.handlerOf(e)
+	h.options.Attempts = cmp.Or(e.ownAttempts(), h.options.Attempts)
 	return jobPlan{
 		run:          func(j *job) ([]byte, error) { return h.runWith(middleware, j) },
 		timeout:      h.options.Timeout,

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,6 +42,7 @@ var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their t
 // what becomes of the event:
 //   - nil acks it.
 //   - An error from [Snooze] runs it again later, without counting a failure.
+//   - An error from [Retry] nacks it with a delay of its own.
 //   - An error from [GiveUp] moves it to the dead-letter queue.
 //   - Any other error, or a panic, nacks it with the error's text.
 //
@@ -81,8 +83,10 @@ func (e *Events) work(ctx context.Context, o WorkOptions, handler func(*job) ([]
 	if err := o.check(); err != nil {
 		return err
 	}
-	plan := jobPlan{run: handler, timeout: o.Timeout, maxAttempts: o.Policy.GetMaxAttempts()}
-	w := newWorker(&o, func(*Event) jobPlan { return plan })
+	w := newWorker(&o, func(event *Event) jobPlan {
+		attempts := cmp.Or(event.ownAttempts(), o.Policy.GetMaxAttempts())
+		return jobPlan{run: handler, timeout: o.Timeout, maxAttempts: attempts}
+	})
 	return w.serve(ctx, e.c, workerGroup{SubscribeOptions: o.SubscribeOptions})
 }
 
@@ -110,6 +114,28 @@ func Snooze(delay time.Duration) error {
 		return rpcerr.Invalid("a snooze must not exceed 365 days, but is %v", delay)
 	}
 	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
+}
+
+// Retry wraps an error, so that the job's next attempt waits for the delay instead of the backoff,
+// as a Retry-After header demands. The failure counts like any other, and the job is dead after its
+// last attempt. It also works in steps and in [Events.Consume]. A delay of more than 365 days is an
+// error, after which the backoff applies.
+func Retry(delay time.Duration, cause error) error {
+	if cause == nil {
+		cause = fmt.Errorf("the handler asked for a retry after %v", delay)
+	}
+	if delay > maxNackDelay {
+		return fmt.Errorf("%w (the delay of Retry must not exceed 365 days, but is %v)", cause, delay)
+	}
+	return &verdict{cause, NackOptions{Delay: max(delay, time.Millisecond)}} // 0 would select the backoff.
+}
+
+// retryDelay returns the delay that a failure has chosen, or 0 if it has chosen none.
+func retryDelay(err error) time.Duration {
+	if v, ok := errors.AsType[*verdict](err); ok && !v.nack.Snooze {
+		return v.nack.Delay
+	}
+	return 0
 }
 
 // GiveUp wraps an error, so that [Events.Work] dead-letters the event without retrying it. Unlike

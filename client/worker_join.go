@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/retry"
@@ -30,6 +31,7 @@ func (w *worker) join(ctx context.Context, c *Client, groups []workerGroup) (sub
 		if g.Prefetch <= 0 {
 			g.Prefetch = w.concurrency
 		}
+		g.Member = cmp.Or(g.Member, defaultWorkerName())
 		switch err := g.awaitSetUp(ctx, c); {
 		case ReasonOf(err) == ReasonTooLarge:
 			refusals = append(refusals, err)
@@ -55,6 +57,13 @@ func (w *worker) join(ctx context.Context, c *Client, groups []workerGroup) (sub
 		c.warn(fmt.Sprintf("%v; the worker serves its other queues, and tries again later", err))
 	}
 	return subs, nil
+}
+
+// defaultWorkerName identifies this process to those who read a job's attempts.
+func defaultWorkerName() string {
+	const maxHostBytes = 100
+	host, _ := os.Hostname() // Without it, the process ID is still of use.
+	return fmt.Sprintf("%s:%d", truncate(host, maxHostBytes), os.Getpid())
 }
 
 func (g *workerGroup) awaitSetUp(ctx context.Context, c *Client) error {

@@ -18,9 +18,10 @@ import (
 // Inside a workflow's step, it compares the job's failures with the workflow's attempts, and
 // ignores [StepAttempts]. To react to a step's last failure, handle its [*StepError].
 //
-// [Events.Work] knows the number of attempts only if SubscribeOptions.Policy states MaxAttempts.
-// Otherwise, and outside a worker, the result is false. A job that reaches its group's limit of
-// deliveries, or that dies of crashes, becomes dead without such notice.
+// [Events.Work] knows the number of attempts only if the job states its own, or if
+// SubscribeOptions.Policy states MaxAttempts. Otherwise, and outside a worker, the result is false.
+// A job that reaches its group's limit of deliveries, or that dies of crashes, becomes dead without
+// such notice. Neither is there a notice before a job expires.
 func (e *Event) LastAttempt() bool {
 	j := e.job
 	if j == nil {

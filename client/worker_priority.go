@@ -28,24 +28,39 @@ const (
 // empty during the round trip that replaces the finished jobs.
 func priorityPrefetch(concurrency int) int { return 2*concurrency + 8 }
 
-// eventSource yields the events of a worker's subscriptions, in order of priority.
+// eventSource yields the events of a worker's subscriptions, by their priority or their weights.
 type eventSource struct {
 	subs    []*Subscription
 	arrived chan struct{} // shared by all subscriptions
 
 	// turn is the lock of the slot that takes the next event. A mutex would stop simulated time.
-	turn     chan struct{}
-	refillBy []time.Time // by subscription
-	asking   bool        // a timer will call withdrawDemand
+	turn   chan struct{}
+	queues []*sourceQueue // in the order in which that slot asks them
+	asking bool           // a timer will call withdrawDemand
 }
 
-func newEventSource(subs []*Subscription) *eventSource {
-	p := &eventSource{subs: subs, arrived: make(chan struct{}, 1), refillBy: make([]time.Time, len(subs))}
-	p.turn = make(chan struct{}, 1)
-	if len(subs) > 1 {
-		for _, s := range subs {
-			s.prefetch.joinPool(p.arrived)
+// sourceQueue is one of the subscriptions of an eventSource that has several.
+type sourceQueue struct {
+	*Subscription
+	refillBy            time.Time
+	stride, virtualTime float64 // 0 without weights; see eventSource.charge
+}
+
+// newEventSource takes one share for each subscription, or nil for a strict order.
+func newEventSource(subs []*Subscription, shares []float64, concurrency int) *eventSource {
+	p := &eventSource{subs: subs, arrived: make(chan struct{}, 1), turn: make(chan struct{}, 1)}
+	if len(subs) == 1 {
+		return p
+	}
+	for i, s := range subs {
+		slots := 0.0
+		q := &sourceQueue{Subscription: s}
+		if shares != nil {
+			q.stride = strideOf(shares[i])
+			slots = shares[i] * float64(concurrency)
 		}
+		s.prefetch.joinPool(p.arrived, slots)
+		p.queues = append(p.queues, q)
 	}
 	return p
 }
@@ -63,14 +78,19 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	}
 	for ctx.Err() == nil {
 		var refilled <-chan time.Time
-		for i, s := range p.subs {
-			if s.prefetch.ask() {
-				p.awaitRefill(i)
+		for rank, q := range p.queues {
+			if q.prefetch.ask() {
+				p.awaitRefill(rank)
 			}
-			if e, err := s.prefetch.tryNext(new(int), 0); e != nil || err != nil {
-				return s, e, err
+			e, err := q.prefetch.tryNext(new(int), 0)
+			if err != nil {
+				return nil, nil, err
 			}
-			if left := time.Until(p.refillBy[i]); left > 0 {
+			if e != nil {
+				p.charge(rank)
+				return q.Subscription, e, nil
+			}
+			if left := time.Until(q.refillBy); left > 0 {
 				refilled = time.After(left)
 				break
 			}
@@ -88,10 +108,10 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 // so that a slot passes thousands of empty ones after a few such delays.
 func (p *eventSource) awaitRefill(rank int) {
 	by := time.Now().Add(refillDelay)
-	p.refillBy[rank] = by
-	for i := rank + 1; i < min(2*rank, len(p.subs)); i++ {
-		if p.subs[i].prefetch.ask() {
-			p.refillBy[i] = by
+	p.queues[rank].refillBy = by
+	for i := rank + 1; i < min(2*rank, len(p.queues)); i++ {
+		if p.queues[i].prefetch.ask() {
+			p.queues[i].refillBy = by
 		}
 	}
 }

@@ -31,6 +31,7 @@ type worker struct {
 	concurrency int
 	stopTimeout time.Duration
 	plan        func(*Event) jobPlan
+	shares      []float64 // of its groups; nil if their order is strict
 
 	source      *eventSource
 	stopTaking  context.CancelCauseFunc
@@ -96,7 +97,7 @@ func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error)
 	defer interrupt(nil)
 	taking, stopTaking := context.WithCancelCause(ctx)
 	defer stopTaking(nil)
-	w.source, w.stopTaking = newEventSource(subs), stopTaking
+	w.source, w.stopTaking = newEventSource(subs, w.shares, w.concurrency), stopTaking
 	failed := make(chan error, len(subs))
 	for _, s := range subs {
 		context.AfterFunc(s.life, func() { failed <- s.failure() })
@@ -178,6 +179,8 @@ func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned 
 	switch {
 	case j.Err() != nil:
 		j.answer(nil, j.Err())
+	case e.expired(): // The two calls above may have waited.
+		j.answer(nil, Snooze(0))
 	case j.plan.timeout == 0:
 		j.call(func(result []byte, err error) { abandoned = w.finish(j, result, err) })
 	default:

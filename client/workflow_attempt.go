@@ -72,6 +72,8 @@ func (j workflowJob) Pause(ctx context.Context, n int) error {
 
 func (j workflowJob) Unanswered() bool { return j.event.Unanswered > 0 }
 
+func (j workflowJob) OwnAttempts() uint32 { return j.event.ownAttempts() }
+
 func (j workflowJob) Stopping() bool { return j.plan.serving.Err() != nil }
 
 func (j workflowJob) Interrupted() error { return context.Cause(j.held) }

@@ -28,8 +28,8 @@ type ChildResult[R any] struct {
 //
 // The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits
 // until their workflows have cleaned up, and their running handlers have returned. If a child's
-// result has expired, the job becomes dead. If it is not an R, the attempt fails until a deploy
-// accepts it.
+// result is past its retention, the job becomes dead. If it is not an R, the attempt fails until a
+// deploy accepts it.
 //
 // A replay must pass the same arguments, but may do so in another order.
 func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]ChildResult[R], error) {
@@ -103,6 +103,11 @@ func (c *flowChildren) Prepare() (*history.Published, workflow.CommitFunc) {
 	return p, func(ctx context.Context, key, name string, encode func([]byte) ([]byte, error)) (bool, error) {
 		if err := c.queue.ensure(ctx, j.sub.c); err != nil {
 			return retry.ClusterDown(err), err
+		}
+		if len(c.events) > 0 {
+			if e := j.sub.c.checkLimitLevel(ctx, c.events[0].Headers); e != nil {
+				return retry.ClusterDown(e), e
+			}
 		}
 		outage, err := publish(ctx, key, name, encode)
 		j.sub.c.forgetDeletedQueue(p.Queue, err)
@@ -191,10 +196,10 @@ const jobStatusPrefix = "JOB_STATUS_"
 
 // childResult converts the record of a child that has ended.
 func childResult(r *almanacv1.JobRecord) history.Result {
-	status := history.Status(strings.ToLower(strings.TrimPrefix(resultStatus(r).String(), jobStatusPrefix)))
+	status := history.Status(plainName(resultStatus(r), jobStatusPrefix))
 	switch {
 	case status != history.StatusSucceeded:
-		return history.Result{Status: status, Error: r.Error}
+		return history.Result{Status: status, Error: r.Error, Expired: r.Expired}
 	case len(r.Result) > workflow.MaxValueBytes:
 		return history.Result{Status: history.StatusTooLarge}
 	case len(r.Result) == 0:
@@ -220,5 +225,5 @@ func childValue[R any](d values.Decoding, r history.Result) (zero R, _ error) {
 		return zero, &Error{Reason: ReasonTooLarge, Message: "the child's result is too large for its parent"}
 	}
 	status := almanacv1.JobStatus_value[jobStatusPrefix+strings.ToUpper(string(r.Status))]
-	return zero, &JobError{Status: almanacv1.JobStatus(status), Message: r.Error}
+	return zero, &JobError{Status: almanacv1.JobStatus(status), Message: r.Error, Expired: r.Expired}
 }

@@ -44,8 +44,8 @@ func NotCancellable() StepOption { return func(c *workflow.Call) { c.NotCancella
 // value is always decoded from its JSON, also the first time. See also [IdempotencyKey].
 //
 // If f fails or panics, the workflow pauses for its backoff, and f runs again. After the last
-// attempt, or an error of [GiveUp], RunStep returns a [*StepError]. An error of [Snooze] counts as
-// no attempt. The only other error is [ErrCancelled].
+// attempt, or an error of [GiveUp], RunStep returns a [*StepError]. An error of [Retry] replaces
+// the backoff, and one of [Snooze] counts as no attempt. The only other error is [ErrCancelled].
 func RunStep[T any](
 	flow *Flow, name string, f func(context.Context) (T, error), options ...StepOption,
 ) (value T, err error) {

@@ -12,11 +12,15 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // MinLevel is the feature level that the client requires, which is that of release 0.5.0.
 const MinLevel = 9
+
+// JobControlLevel is the feature level of a job's own attempts and expiry, and of Jobs.Stats.
+const JobControlLevel = 10
 
 // levelTimeout limits the call that asks for the cluster's feature level.
 const levelTimeout = 5 * time.Second
@@ -62,13 +66,36 @@ func (s *Server) checkLevel(ctx context.Context, minLevel uint32, request any) *
 			Remedy:  "upgrade all nodes to 0.5.0, and then run `almanac cluster finalize`",
 		}
 	default:
-		e = &rpcerr.Error{
-			Reason:  rpcerr.ReasonUnimplemented,
-			Message: fmt.Sprintf("the field %s needs feature level %d, but the cluster has %d", field, needed, level),
-			Remedy:  "upgrade all nodes, and then run `almanac cluster finalize`",
-		}
+		e = errBelowLevel("the field "+string(field), needed, level)
 	}
 	return rpcerr.MarkNotSent(e)
+}
+
+// RequireLevel returns an error if the cluster is below the level of a feature that no field of a
+// request stands for. Once the client has seen that level, it makes no request.
+func (p *Pool) RequireLevel(ctx context.Context, needed uint32, feature string) *rpcerr.Error {
+	known := p.Options.level
+	if needed <= known.Load() {
+		return nil
+	}
+	request := &almanacv1.LevelRequest{AtLeast: needed}
+	response := new(almanacv1.LevelResponse)
+	if err := p.Unary(ctx, retry.Unhedged, almanacv1.Cluster_Level_FullMethodName, request, response); err != nil {
+		return rpcerr.FromStatus(err)
+	}
+	known.Store(max(known.Load(), response.Level))
+	if response.Level < needed {
+		return errBelowLevel(feature, needed, response.Level)
+	}
+	return nil
+}
+
+func errBelowLevel(feature string, needed, level uint32) *rpcerr.Error {
+	return &rpcerr.Error{
+		Reason:  rpcerr.ReasonUnimplemented,
+		Message: fmt.Sprintf("%s needs feature level %d, but the cluster has %d", feature, needed, level),
+		Remedy:  "upgrade all nodes, and then run `almanac cluster finalize`",
+	}
 }
 
 // awaitLevel asks the server for the cluster's feature level. Concurrent calls share one request,

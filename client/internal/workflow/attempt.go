@@ -26,6 +26,8 @@ type Job interface {
 	Pause(ctx context.Context, n int) error
 	// Unanswered reports whether an earlier delivery has ended without an answer.
 	Unanswered() bool
+	// OwnAttempts returns the number that replaces the workflow's attempts for this job, or 0.
+	OwnAttempts() uint32
 	// Stopping reports whether the worker was asked to stop.
 	Stopping() bool
 	// Interrupted returns an error once the delivery is lost, or the stop timeout has expired.
@@ -250,7 +252,7 @@ func (a *Attempt) resolve(calls []*Call) error {
 // checkCall detects the misuse that does not depend on the history.
 func (a *Attempt) checkCall(c *Call) error {
 	switch {
-	case c.Attempts > a.attempts:
+	case c.Attempts > max(a.attempts, a.job.OwnAttempts()):
 		return Misuse("the step %q has %d attempts, but its workflow allows only %d", c.Name, c.Attempts, a.attempts)
 	case c.Timeout < 0:
 		return Misuse("the step %q has the negative timeout %v", c.Name, c.Timeout)

@@ -65,6 +65,7 @@ func (j *memoryJob) put(name string, entry []byte) (taken bool) {
 func (j *memoryJob) Returned(f *Finish)             { j.finish = f }
 func (*memoryJob) Advanced()                        {}
 func (*memoryJob) Pause(context.Context, int) error { return nil }
+func (*memoryJob) OwnAttempts() uint32              { return 0 }
 func (*memoryJob) Unanswered() bool                 { return false }
 func (*memoryJob) LogFailure(string, error)         {}
 func (j *memoryJob) Warn(message string)            { j.warnings = append(j.warnings, message) }

@@ -19,7 +19,7 @@ const maxMessageBytes = 4 << 10
 type Verdict struct {
 	Type           string // the name of the error's type
 	GiveUp, Snooze bool
-	Delay          time.Duration // of a snooze
+	Delay          time.Duration // of a snooze, or of a failure that has chosen it
 }
 
 // Retry wraps the error of a step that has no outcome yet.
@@ -123,7 +123,7 @@ func (a *Attempt) conclude(run *stepRun) (_ history.Outcome, final bool) {
 		return o, false
 	}
 	failures := a.retrying[o.Call]
-	if !verdict.GiveUp && failures+1 < cmp.Or(run.call.Attempts, a.attempts) {
+	if !verdict.GiveUp && failures+1 < a.attemptsOf(run.call) {
 		a.retrying[o.Call] = failures // The nack adds this failure.
 		return o, false
 	}
@@ -135,6 +135,12 @@ func (a *Attempt) conclude(run *stepRun) (_ history.Outcome, final bool) {
 		o.Error.Type = timeoutType
 	}
 	return o, true
+}
+
+// attemptsOf returns how often a step may fail.
+func (a *Attempt) attemptsOf(c *Call) uint32 {
+	limit := cmp.Or(a.job.OwnAttempts(), a.attempts)
+	return min(cmp.Or(c.Attempts, limit), limit)
 }
 
 // isInterruption reports whether the worker, and not the step, may have caused an error. A step
@@ -186,19 +192,26 @@ func (a *Attempt) newSnoozes(runs []*stepRun) map[string]int64 {
 	return ends
 }
 
-// retryReason returns the first failure, or else the longest snooze.
+// retryReason returns the first of the failures with the longest delay, or else the longest snooze.
 func (a *Attempt) retryReason(runs []*stepRun) error {
-	reason := ErrYield
-	var longest time.Duration
+	var failure *Retry
+	snooze := ErrYield
+	var retryDelay, snoozeDelay time.Duration
 	for _, run := range runs {
 		switch verdict := a.job.Classify(run.err); {
 		case a.isInterruption(run.err):
 		case !verdict.Snooze:
-			return &Retry{run.err, run.call.Name}
-		case verdict.Delay >= longest:
-			reason = run.err
-			longest = verdict.Delay
+			if failure == nil || verdict.Delay > retryDelay {
+				failure = &Retry{run.err, run.call.Name}
+				retryDelay = verdict.Delay
+			}
+		case verdict.Delay >= snoozeDelay:
+			snooze = run.err
+			snoozeDelay = verdict.Delay
 		}
 	}
-	return reason
+	if failure != nil {
+		return failure
+	}
+	return snooze
 }

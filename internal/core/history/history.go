@@ -146,6 +146,8 @@ type Result struct {
 	Status Status          `json:"status"`
 	Value  json.RawMessage `json:"value,omitempty"`
 	Error  string          `json:"error,omitempty"`
+	// Expired means that the child was cancelled because it could not start in time.
+	Expired bool `json:"expired,omitempty"`
 }
 
 // Status is the final status of a child.
