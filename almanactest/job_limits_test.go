@@ -124,6 +124,8 @@ func TestLimitsOfAJobAndStatsNeedLevel10(t *testing.T) {
 	wantRefusal(errorOf(w.c.Update(w.ctx, func(tx *client.Tx) error {
 		return errorOf(double.Using(client.EnqueueOptions{Expires: day, Tx: tx}).Enqueue(w.ctx, w.c, 0))
 	})))
+	raw := client.NewEvent{Headers: []client.Header{{Name: "almanac-attempts", Value: []byte("1")}}}
+	wantRefusal(w.c.Events.Publisher("mail", client.PublisherOptions{}).Publish(w.ctx, raw, nil))
 	wantRefusal(errorOf(mail.Stats(w.ctx, w.c)))
 	cron := client.NewTask[int, int](mail, "t", client.TaskOptions{Cron: "@yearly", Expires: day})
 	wantError(t, w.c.Serve(w.ctx, client.ServeOptions{}, cron.Handler(zero)), "needs feature level 10")

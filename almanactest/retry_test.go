@@ -87,6 +87,17 @@ func TestRetryAfterAStopTimeoutIsNoFailure(t *testing.T) {
 	equal(t, must(h.State(w.ctx))(t).Failures, 0)
 }
 
+func TestRetryDoesNotShortenTheBackoffOfAParallelStep(t *testing.T) {
+	w := startWorkflows(t)
+	since := w.Now()
+	h := w.run(func(flow *client.Flow) error {
+		return flow.All(w.effect("s", client.Retry(time.Minute, errBroken)), w.effect("t", errBroken))
+	})
+	if delay := time.UnixMilli(w.await(h, backoff).NextMs).Sub(since); delay < 45*time.Minute {
+		t.Errorf("the next attempt is after %v, but the backoff is about an hour", delay)
+	}
+}
+
 func TestRetryInParallelStepsWaitsForTheLongestDelay(t *testing.T) {
 	w := startWorkflows(t)
 	since := w.Now()

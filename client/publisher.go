@@ -97,6 +97,9 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 	if e := checkEvents(request, []NewEvent{event}); e != nil {
 		return e
 	}
+	if e := p.events.c.checkLimitLevel(ctx, event.Headers); e != nil { // It would fail its whole batch.
+		return e
+	}
 	size := transport.EventBytes(proto)
 	if err := p.waitUntil(ctx, func() bool { return p.held == 0 || p.held+size <= p.o.Buffer }); err != nil {
 		return err

@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
@@ -191,14 +192,19 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	if n >= d.attempts() {
 		return exhausted(err)
 	}
-	usesGroupBackoff := d.options.Backoff == 0 && d.options.MaxBackoff == 0
-	if usesGroupBackoff || retryDelay(err) > 0 {
+	chosen := retryDelay(err)
+	step, _ := errors.AsType[*workflow.Retry](err)
+	otherStepBacksOff := step != nil && step.Backoff
+	if chosen > 0 && !otherStepBacksOff {
 		return err
+	}
+	if chosen == 0 && d.options.Backoff == 0 && d.options.MaxBackoff == 0 {
+		return err // The group's backoff applies.
 	}
 	first, limit := backoffRange(d.options.Backoff, d.options.MaxBackoff,
 		wire.Duration(group.GetBackoffMs()), wire.Duration(group.GetBackoffMaxMs()))
 	delay := retry.Jitter(retry.Backoff(first, limit, int(n)-1), 0.8, 1.2) // as in a group's own backoff
-	return &verdict{err, NackOptions{Delay: min(delay, maxNackDelay)}}
+	return &verdict{err, NackOptions{Delay: min(max(delay, chosen), maxNackDelay)}}
 }
 
 // encodeArgument returns the payload of a job, in the format of docs/reference/jobs.md.

@@ -76,7 +76,7 @@ func (a *Attempt) publish(c *Call) error {
 	published.Call = c.id()
 	failure, err := a.commit(c, transact, func([]byte) *history.Entry { return &history.Entry{Published: published} })
 	if failure != nil {
-		return &Retry{failure, c.Name}
+		return &Retry{error: failure, Step: c.Name}
 	}
 	return err
 }

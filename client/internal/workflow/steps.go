@@ -26,6 +26,8 @@ type Verdict struct {
 type Retry struct {
 	error
 	Step string
+	// Backoff means that this step or a parallel one has failed without choosing a delay.
+	Backoff bool
 }
 
 func (r *Retry) Unwrap() error { return r.error }
@@ -195,14 +197,16 @@ func (a *Attempt) newSnoozes(runs []*stepRun) map[string]int64 {
 // retryReason returns the first of the failures with the longest delay, or else the longest snooze.
 func (a *Attempt) retryReason(runs []*stepRun) error {
 	var failure *Retry
+	backoff := false
 	snooze := ErrYield
 	var retryDelay, snoozeDelay time.Duration
 	for _, run := range runs {
 		switch verdict := a.job.Classify(run.err); {
 		case a.isInterruption(run.err):
 		case !verdict.Snooze:
+			backoff = backoff || verdict.Delay == 0
 			if failure == nil || verdict.Delay > retryDelay {
-				failure = &Retry{run.err, run.call.Name}
+				failure = &Retry{error: run.err, Step: run.call.Name}
 				retryDelay = verdict.Delay
 			}
 		case verdict.Delay >= snoozeDelay:
@@ -211,6 +215,7 @@ func (a *Attempt) retryReason(runs []*stepRun) error {
 		}
 	}
 	if failure != nil {
+		failure.Backoff = backoff
 		return failure
 	}
 	return snooze
