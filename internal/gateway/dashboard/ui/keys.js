@@ -5,6 +5,7 @@ import { diffView, valueView } from './diff.js';
 import { createKey, deleteKey, editKey } from './keyedit.js';
 import { keyInput, keyParameter, keysURL, keyText, parseKey } from './keynames.js';
 import { listKeyspaces } from './pages.js';
+import { mayOnKey } from './permissions.js';
 import { $, clip, el, svg, render, plural, formatBytes, formatTimestamp, parseJSON, parseTime, printable, now, toText } from './words.js';
 
 const parameters = new URLSearchParams(location.search), keyspace = parameters.get('keyspace') || 'default';
@@ -168,7 +169,7 @@ function describeKey({ deleted, kv, ...version }) {
 function showVersions() {
   $('#found').hidden = !versions.length;
   $('#hint').hidden = versions.length > 0;
-  $('#edit').hidden = $('#delete').hidden = !versions[0]?.kv;
+  offerChanges();
   render($('#about'), versions.length ? describeKey(versions[0]) : '');
   if (!versions.length) {
     render($('#hint'), 'There is no such key. ', el('a', { href: urlOf({ prefix: key }) }, 'List the keys that start with it'));
@@ -254,7 +255,16 @@ function refresh() {
   loadVersions();
 }
 
-$('#changes').hidden = historical;
+// The past cannot be changed. A user who may write only a missing key can create it on its own page.
+const offerChanges = poll(async () => {
+  if (historical) return;
+  const [mayWriteKey, mayWriteAll] = await Promise.all([key && mayOnKey('write', keyspace, key), mayOnKey('write', keyspace, prefix, true)]);
+  const exists = !!versions[0]?.kv;
+  $('#edit').hidden = $('#delete').hidden = !(mayWriteKey && exists);
+  $('#create').hidden = !mayWriteAll && (!mayWriteKey || exists);
+  $('#changes').hidden = !mayWriteKey && !mayWriteAll;
+});
+
 $('#create').addEventListener('click', () => createKey(keyspace, key && !versions[0]?.kv ? key : prefix, created => { location.href = urlOf({ key: created }); }));
 $('#edit').addEventListener('click', () => editKey(keyspace, versions[0].kv, refresh));
 $('#delete').addEventListener('click', () => deleteKey(keyspace, versions[0].kv, refresh));

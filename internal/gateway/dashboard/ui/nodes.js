@@ -14,7 +14,7 @@ const downStates = { suspect: 'Unresponsive', down: 'Down', draining: 'Draining,
 poll(async () => {
   const { status: s, nodes = [], problems = [] } = await overview(), ofCluster = problems.filter(p => !p.topic);
   $('#problems').hidden = !ofCluster.length;
-  render($('#problems'), ...ofCluster.map(p => el('li', {}, el('span', { class: 'kind fail' }, 'Problem'), el('p', {}, p.text.split('; ').map(sentence).join(' ')))));
+  render($('#problems'), ...ofCluster.map(p => el('li', {}, el('span', { class: 'kind fail' }, 'Cluster'), el('p', {}, p.text.split('; ').map(sentence).join(' ')))));
   if (!nodes.length) {
     render($('#up'), 'Node information is unavailable');
     render($('#about'));
@@ -47,7 +47,7 @@ const loadNodes = poll(async () => {
     return el('tr', { 'data-id': n.nodeId, id: 'node-' + n.nodeId },
       el('td', {}, el('b', {}, n.nodeId), n.locality ? el('span', { class: 'quiet' }, ' ' + n.locality) : ''), el('td', { class: 'wide mono' }, n.address),
       el('td', { class: n.alive ? '' : 'fail' }, (!n.alive && downStates[n.state]) || sentence(n.state).slice(0, -1), n.nodeId === oracleNodeID ? ', runs the timestamp oracle' : ''),
-      el('td', { class: 'n' }, n.alive ? int(n.leaders ?? 0) : '–'), el('td', { class: 'n wide' }, int(n.ranges ?? 0)), el('td', { class: 'n wide' }, formatBytes(n.bytes)),
+      el('td', { class: 'n' }, n.alive ? int(n.leaders ?? 0) : '–'), el('td', { class: 'n wide' }, int(n.ranges ?? 0)), el('td', { class: 'n wide' }, n.alive ? formatBytes(n.bytes) : '–'),
       el('td', { class: 'n', title: formatBytes(n.freeBytes) + ' free' }, ...(n.alive && +n.diskBytes ? [meter(used), used + ' %'] : ['–'])));
   }));
 });
@@ -89,7 +89,7 @@ const loadRanges = poll(async () => {
   render($('#which'), ids.length ? 'affected by the problem' : byKey ? 'in key order' : 'largest first');
   render($('#ranges tbody'), ...ranges.slice(0, pageSize).map(r => el('tr', { 'data-id': r.rangeId },
     el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, describeSpan(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, describeRangeState(r)),
-    el('td', { class: 'n' }, formatBytes(r.bytes)), el('td', { class: 'n wide' }, int(r.opsPerS ?? 0)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
+    el('td', { class: 'n' }, +r.leader ? formatBytes(r.bytes) : '–'), el('td', { class: 'n wide' }, +r.leader ? int(r.opsPerS ?? 0) : '–'), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
   rangePager.show(next);
   $('#order').hidden = ids.length > 0 || !byKey && ranges.length < topN;
   render($('#order'), byKey ? 'Show the largest' : 'Show all');
