@@ -33,7 +33,7 @@ const loadPartitions = poll(requireFound(async () => {
   paused = !!policy.paused;
   unfinished = sum('lag');
   updateJobs({ unfinished, inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, reload);
-  render($('#about'), `Ack deadline: ${formatSetting(+policy.ackDeadlineMs)}. A job is dead after at most ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)} `,
+  render($('#about'), `Ack deadline: ${formatSetting(+policy.ackDeadlineMs)}. A job without its own limit is dead after at most ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)} `,
     isQueue ? link(pageURL('/ui/topic', { name: topic }), 'Timeline and schedules') : '');
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);

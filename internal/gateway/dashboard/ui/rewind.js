@@ -5,7 +5,7 @@ import { confirmAction, explain } from './ask.js';
 import { describeCall } from './history.js';
 import { readJob } from './record.js';
 import { countDead } from './steps.js';
-import { el, formatClock, formatDate, formatSetting, plural, printable, year } from './words.js';
+import { el, formatClock, formatDate, formatDuration, formatSetting, plural, printable, year, SECOND } from './words.js';
 
 const rewindableStates = ['dead', 'backoff', 'snoozed', 'ready'];
 
@@ -88,8 +88,9 @@ function describeDiscarded(discarded) {
 
 function describeTimer({ call: name, durationMs, endMs }) {
   const end = `${formatDate(+endMs)} ${year(+endMs)}, ${formatClock(+endMs)} UTC`;
+  const length = durationMs % SECOND ? 'about ' + formatDuration(+durationMs) : formatSetting(+durationMs);
   return el('p', {}, name.startsWith('receive ') ? 'The timeout of the ' : 'The ', el('bdi', {}, describeCall(name)), ' ', el('strong', {}, 'starts again'),
-    `. It lasts ${formatSetting(+durationMs)}, and then ends on ${end} or later, unless the code states a fixed time.`);
+    `. It lasts ${length}, and then ends on ${end} or later, unless the code states a fixed time.`);
 }
 
 // maxShownTimers keeps the buttons in view if a rewind discards a long loop.
