@@ -81,6 +81,26 @@ func (w *window) lateCancels(api *client.Client) {
 	w.shows("#said", "one that has started may still succeed")
 }
 
+// expiredJobs tests a job that expires in the queue of lateCancels.
+func (w *window) expiredJobs(api *client.Client) {
+	ctx := poll.Context(w.t, time.Minute)
+	w.check(api.Events.Publish(ctx, "late", client.NewEvent{
+		MessageID: "code-17", Payload: []byte("4711"),
+		Headers: []client.Header{{Name: "almanac-expires-ms", Value: []byte("1")}},
+	}))
+	w.goTo("/ui/queue?name=late&jobs=ready")
+	w.shows("#about", "Ack deadline") // The limit has passed by now.
+	w.check(almanacv1.NewEventsClient(api.Conn()).Receive(ctx,
+		&almanacv1.ReceiveRequest{Topic: "late", Group: client.QueueGroup, WaitMs: new(int64(100))}))
+	w.press(`[data-tab="expired"]`)
+	w.refreshUntil("#list", "code-17")
+	w.shows("#list .badge", "Expired")
+	w.rows(1)
+	w.pictures("queue-expired")
+	w.press("#list a")
+	w.shows("#status", "Expired")
+}
+
 // pausedQueue tests the queue of lateCancels, which has no waiting job.
 func (w *window) pausedQueue() {
 	w.goTo("/ui/queue?name=late")

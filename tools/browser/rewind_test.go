@@ -141,10 +141,12 @@ func (w *window) rewindFailure(api *client.Client) {
 }
 
 func (w *window) rewindTimer(api *client.Client) {
-	const began = `{"version":1,"began":[{"call":"sleep <i>trial","at":1000,"until":2592001000}]}`
+	const began = `{"version":1,"began":[{"call":"sleep <i>trial","at":1000,"until":2592001000},
+		{"call":"receive go,stop 0","names":["go","stop"],"at":1000,"until":91000}]}`
 	w.giveUp(api, "orders", w.showHistory(api, "trial", began), "the workflow differs from its history")
 	w.retryFrom("trial", "sleep <i>trial")
 	w.shows("dialog", "The sleep <i>trial starts again. It lasts 30 days, and then ends on")
+	w.shows("dialog", "The timeout of the wait for go or stop starts again. It lasts 90 s,")
 	w.picture("question-rewind-timer")
 }
 

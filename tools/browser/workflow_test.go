@@ -123,6 +123,7 @@ func TestWorkflows(t *testing.T) {
 	w.lostRace(api)
 	w.histories(api)
 	w.lateCancels(api)
+	w.expiredJobs(api)
 	w.pausedQueue()
 	w.checkNoBrowserErrors()
 }

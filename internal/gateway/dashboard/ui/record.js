@@ -138,6 +138,7 @@ export async function updateChildren(children) {
       child.status = statusOf(record);
       child.end = +record.endedMs || undefined;
       child.text = ['dead', 'backoff'].includes(child.status) ? printable(record.error ?? '') : decodeBytes(record.result, 200);
+      if (record.expired) child.text = 'expired';
       if (child.status === 'succeeded') succeededChildren.set(childKey(child), child);
     }
   }
