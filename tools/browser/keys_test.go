@@ -217,3 +217,17 @@ func (w *window) keyList(api *client.Client) {
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	w.checkNoBrowserErrors()
 }
+
+// keyPermissions tests the keys page as a user who may read all keys, and write those in config/.
+func (w *window) keyPermissions(root *client.Client) {
+	w.openKey(root, "config/mode", "on")
+	w.offers("#changes button", "Edit… Delete… New key…")
+	w.press("#edit")
+	w.appendAndSave("!")
+	w.shows("#said", "Saved.")
+
+	w.openKey(root, "secret", "1")
+	w.until(`(import("/ui/permissions.js").then(p => p.mayOnKey("write", "default", "secret"))
+		.then(() => setTimeout(() => { window.asked = true; })), window.asked === true)`)
+	w.offers("#changes button", "")
+}

@@ -89,7 +89,7 @@ func (w *window) expiredJobs(api *client.Client) {
 		Headers: []client.Header{{Name: "almanac-expires-ms", Value: []byte("1")}},
 	}))
 	w.goTo("/ui/queue?name=late&jobs=ready")
-	w.shows("#about", "Ack deadline") // The limit has passed by now.
+	w.refreshUntil("#list", " s ago")
 	w.check(almanacv1.NewEventsClient(api.Conn()).Receive(ctx,
 		&almanacv1.ReceiveRequest{Topic: "late", Group: client.QueueGroup, WaitMs: new(int64(100))}))
 	w.press(`[data-tab="expired"]`)
