@@ -35,6 +35,7 @@ function showHeading() {
   render($('#crumbs'), ...shown.flatMap(crumb => [crumb, ' / ']));
   render($('#name'), key ? clip(inFolder(key), maxNameLength) : 'Keys');
   render($('#t-under'), prefix ? 'Keys that start with ' : 'All keys', el('bdi', { class: 'mono' }, clip(keyText(prefix), maxNameLength)));
+  if (key) render($('#hint')); // It asks to select a key.
   $('#whole-key').hidden = keyText(key).length <= 40;
   render($('#whole-key pre'), keyText(key));
   document.title = `${clip(keyText(key || prefix), maxNameLength) || 'Keys'} · Almanac`;
