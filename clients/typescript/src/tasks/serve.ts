@@ -125,7 +125,11 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
         const hasParse = options.parse !== undefined;
         return runWorkflow({ job, keyspace, around, attempts, hasParse, shortestBackoff }, run);
       }
-      const attempt: Attempt = (bind) => bind(job.payload).then((body) => body(job));
+      const attempt: Attempt = async (bind) => {
+        const body = await bind(job.payload);
+        run.lease.snoozeIfExpired(); // Other handlers have run since the worker's own check.
+        return body(job);
+      };
       return runHandler(job, run, keyspace, () => around(attempt), true);
     },
     allowsSteps: true,

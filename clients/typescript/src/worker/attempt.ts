@@ -79,7 +79,7 @@ export class JobAttempt<T> implements Run {
       }
       if (lease.stale && !(await lease.awaitTurn())) return this.#releaseLost();
       if (stopping.aborted) return release;
-      if (lease.tooLateToStart) return this.#answerTo(new Snooze(0)); // The node ends the job as expired.
+      lease.snoozeIfExpired();
       const timeout = source.timeout?.(job) ?? workerTimeout;
       this.timeout = timeout;
       const started = now();

@@ -2,6 +2,7 @@ import { sleep } from "../core/abort.js";
 import { nextTurn, now, startTimer, stopTimer } from "../core/clock.js";
 import { AlmanacError } from "../core/errors.js";
 import { enumName } from "../core/values.js";
+import { Snooze } from "../core/verdicts.js";
 import { formatHandle, formatTaskHandle } from "../events/events.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
@@ -48,12 +49,15 @@ export class Lease implements HeldJob {
     this.#duration = Number(delivery.deadlineMs);
     this.#interval = Math.min(this.#duration / 3, maxExtensionInterval);
     this.#confirmedAt = deliveredAt;
-    this.#latestStart = delivery.expiresInMs > 0n ? now() + Number(delivery.expiresInMs) : Infinity;
+    this.#latestStart = delivery.expiresInMs > 0n ? deliveredAt + Number(delivery.expiresInMs) : Infinity;
   }
 
-  /** Whether the job has expired since its arrival, as it can while other handlers block the event loop. */
-  get tooLateToStart(): boolean {
-    return this.#latestStart !== Infinity && now() > this.#latestStart;
+  /**
+   * Returns the job to its node if it may have expired since its delivery, as it can while other
+   * handlers block the event loop. The node then ends it, or delivers it again.
+   */
+  snoozeIfExpired(): void {
+    if (this.#latestStart !== Infinity && now() > this.#latestStart) throw new Snooze(0);
   }
 
   /** The signal of `abort`. It checks the deadline, whose timer cannot fire while handlers block. */
