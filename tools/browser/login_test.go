@@ -59,6 +59,10 @@ func TestLogin(t *testing.T) {
 	w.shows("#count", "Your grants cover no queue. Ask an administrator for the grant inspect:QUEUE.")
 	w.until(`document.querySelector('nav a[href="/ui/queues"]').hidden`)
 	w.picture("access-no-queues")
+	regrant("view", "write:default/config/*")
+	w.keyPermissions(root)
+	w.goTo("/ui/queues")
+	w.shows("#user", "support-desk-berlin")
 
 	// If anonymous callers have grants, the login is optional.
 	w.check(root.Access.CreateUser(ctx,

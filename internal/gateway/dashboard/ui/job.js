@@ -13,8 +13,6 @@ const { topic, group } = groupOfPage();
 const parameters = new URLSearchParams(location.search);
 const id = parameters.get('id') ?? '', place = parsePlace(parameters.get('at') ?? '');
 
-const maxPayloadBytes = 256 << 10;
-
 const crumbs = group === queueGroup ? [link(pageURL('/ui/queues'), 'Queues'), queueLink(topic)]
   : [link(pageURL('/ui/topics'), 'Topics'), topicLink(topic), groupLink(topic, group)];
 render($('#crumbs'), ...crumbs.flatMap(crumb => [crumb, ' / ']));
@@ -232,7 +230,7 @@ function showData() {
   const section = (name, text, none) => [heading(name), text ? block(name, prettyJSON(text)) : el('p', { class: 'quiet' }, none)];
   const input = stored && !taskName(stored) ? 'Payload' : 'Arguments';
   if (restart) render($('#input'), ...section('Arguments of the last restart', withoutEnvelope(restart.args), 'None.'));
-  else render($('#input'), ...section(input, stored && argumentsText(stored, maxPayloadBytes), stored ? 'None.' : describeDeletion()));
+  else render($('#input'), ...section(input, stored && argumentsText(stored), stored ? 'None.' : describeDeletion()));
   render($('#output'), ...section('Result', decodeBytes(result), isUnfinished(status) ? 'The job has not ended yet.' : 'No result is stored.'));
 }
 
