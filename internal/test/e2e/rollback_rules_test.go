@@ -38,4 +38,9 @@ func (u *upgrading) followsRulesOfItsLevel() {
 
 	u.mustRun("event", "subscribe", topic, "--group", "g", "--nack", "--count", "1")
 	expect("group describe TOPIC --group g", `"blocked_keys":0`, `"blocked_keys":1`)
+
+	const noRecords = `"next_ms":0}]}`
+	u.mustRun("event", "publish", topic, "x", "--id", "next", "--key", "k")
+	expect("event get TOPIC --id next --key k", noRecords, `"wait_reason":"dead_key"`)
+	expect("event get TOPIC --id sync --key k", noRecords, `"attempts":[{"outcome":"failed"`)
 }
