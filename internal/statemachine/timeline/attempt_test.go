@@ -127,6 +127,9 @@ func TestAttemptsMatchModel(outer *testing.T) {
 				if j.written || len(j.all) > 0 {
 					j.all = append(j.all, Attempt{execution, AttemptSucceeded, ""})
 					j.status = StatusSucceeded
+					if got := w.job(Ref{Position: j.position}); got.EndedMS != w.nowMS {
+						w.t.Fatalf("the job has ended at %d, want %d", got.EndedMS, w.nowMS)
+					}
 				}
 			}),
 			"cancel while running": on(0, func(_ *rapid.T, j *modelAttempts) {

@@ -122,10 +122,20 @@ func (s *settler) endSettledRecord(b *SettleBatch, i int, outcome Outcome) error
 	if r.onlyAttempts {
 		return s.succeedUnlessDead(r)
 	}
-	if err := s.setOutcome(r, StatusSucceeded); err != nil {
+	if err := s.succeed(r); err != nil {
 		return err
 	}
 	return s.purgeDeadLetters(pos)
+}
+
+// succeed ends the record of an acked job, at the end of its last attempt if that is known.
+func (s *settler) succeed(r *jobRecord) error {
+	endedMS := r.attempts.last.EndedMS
+	if endedMS == 0 {
+		return s.setOutcome(r, StatusSucceeded)
+	}
+	r.end(StatusSucceeded, endedMS)
+	return s.records().put(r)
 }
 
 // succeedUnlessDead stores a record that has only attempts, after its job was acked. A replay
@@ -138,7 +148,7 @@ func (s *settler) succeedUnlessDead(r *jobRecord) error {
 	if state.DeliveryState == DeadLettered {
 		return s.records().put(r)
 	}
-	return s.setOutcome(r, StatusSucceeded)
+	return s.succeed(r)
 }
 
 // endPurgedRecord ends the record of a job whose dead letter was deleted, unless a replay has
