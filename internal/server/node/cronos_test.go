@@ -470,7 +470,7 @@ func TestCronosDisconnectCountsOnlyTheFirstUnackedEvent(t *testing.T) {
 	c := startCronos(t, "")
 	c.publishAll("a", "b", "c")
 	groups, whole := c.group(&almanacv1.GroupPolicy{MaxDeliveries: new(uint32(2))}), c.ctx
-	for range 2 {
+	for deaths := range uint64(2) {
 		var disconnect context.CancelFunc
 		c.ctx, disconnect = context.WithCancel(whole)
 		next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"})
@@ -480,7 +480,11 @@ func TestCronosDisconnectCountsOnlyTheFirstUnackedEvent(t *testing.T) {
 		disconnect()
 		poll.True(t, "the end of the session", func() bool {
 			g, err := groups.Describe(whole, &almanacv1.GroupsDescribeRequest{Topic: "t", Group: "g"})
-			return err == nil && g.Partitions[0].InFlight == 0
+			if err != nil {
+				return false
+			}
+			p := g.Partitions[0]
+			return p.InFlight == 0 && p.Dead == deaths && uint64(p.Retrying) == 1-deaths
 		})
 	}
 	c.ctx = whole

@@ -182,7 +182,6 @@ func TestWorkSendsEverySnooze(t *testing.T) {
 	}
 }
 
-// The loss of a connection is not in the log of a shared group.
 func TestLateNackDoesNotEndALaterDelivery(t *testing.T) {
 	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
 	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
@@ -194,7 +193,7 @@ func TestLateNackDoesNotEndALaterDelivery(t *testing.T) {
 	id, err := apimsg.ParseDeliveryID(current.GetId())
 	p.check(id, err)
 	id.Attempt--
-	p.want(&almanacv1.Delivery{Id: id.String()}, "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
+	p.want(&almanacv1.Delivery{Id: id.String()}, "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
 	p.want(current, "ACK", 0, almanacv1.AckOutcome_ACK_OUTCOME_DONE)
 }
 

@@ -101,7 +101,12 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		entry.IDHash = s.idHash(&e)
 		entry.RetryDetails.add(f.Kind, s.clockMS)
 	}
+	readySinceMS := entry.NotBeforeMS
 	reason := entry.add(s.policyFor(&e, f.Kind), f, s.clockMS)
+	if f.Kind == FailureLost && s.rules.attempts {
+		// The event keeps its place before those that its member had only prefetched.
+		entry.NotBeforeMS = min(readySinceMS, entry.NotBeforeMS)
+	}
 	if reason == DeadByRequest && f.DelayMS == NoAttemptsLeft && s.rules.deadLettersBlock {
 		reason = DeadAttempts
 	}
