@@ -8,6 +8,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/history"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
@@ -126,6 +127,24 @@ func TestJobExpiresInsteadOfALateRetryUnlessItHasAStep(t *testing.T) {
 	got := p.settle(nackOf(redriven.Id, "failed", 2*hourMS))
 	if redriven.ExpiresInMs != 0 || got != almanacv1.AckOutcome_ACK_OUTCOME_RETRYING {
 		t.Errorf("a redriven job expires in %d ms, and its nack has the outcome %v", redriven.ExpiresInMs, got)
+	}
+}
+
+func TestWorkflowWithAStartingSignalDoesNotExpire(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	for id, start := range map[string][]byte{"signalled": nil, "started": history.NewStart([]byte("[]"))} {
+		e := withHeader(id, timeline.HeaderExpires, hourMS)
+		e.Headers = append(e.Headers, client.Header{Name: "task", Value: []byte("almanac.workflow/w")})
+		p.check(p.Events.Publish(p.ctx, "t", e))
+		d := p.receiveOnly(id)
+		p.check(p.records().Signal(p.ctx, &almanacv1.RecordsSignalRequest{
+			Topic: "t", Event: &almanacv1.EventRef{MessageId: id}, Name: "go", Start: start,
+		}))
+		outcome := p.settle(nackOf(d.Id, "failed", 2*hourMS))
+		if retries := outcome == almanacv1.AckOutcome_ACK_OUTCOME_RETRYING; retries != (start != nil) {
+			t.Errorf("the nack of the %s workflow has the outcome %v", id, outcome)
+		}
 	}
 }
 

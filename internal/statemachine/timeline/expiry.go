@@ -1,6 +1,8 @@
 package timeline
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -18,14 +20,32 @@ func ExpiryMS(r storage.Reader, id base.PartitionID, g base.GroupID, e *Event) (
 	if lifetimeMS == 0 {
 		return 0, nil
 	}
-	record, err := newPartition(id).readRecord(r, g, e.Position)
+	p := newPartition(id)
+	record, err := p.readRecord(r, g, e.Position)
 	if err != nil {
 		return 0, err
 	}
 	if record.started() {
 		return 0, nil
 	}
+	promised, err := p.hasStartingSignal(r, e)
+	if err != nil || promised {
+		return 0, err
+	}
 	return e.Position.DueMS + lifetimeMS, nil
+}
+
+// hasStartingSignal reports whether signalOrStart has promised its caller a run of this event.
+func (p *partition) hasStartingSignal(r storage.Reader, e *Event) (bool, error) {
+	if !IsWorkflow(e.Headers) {
+		return false, nil
+	}
+	record, err := p.readRecord(r, noGroup, e.Handle)
+	if err != nil {
+		return false, err
+	}
+	signals, err := p.readEntries(r, noGroup, record)
+	return slices.ContainsFunc(signals, func(signal Entry) bool { return signal.Start != nil }), err
 }
 
 // missesExpiry reports whether the next attempt of an event would start too late. An operator who
