@@ -1081,6 +1081,134 @@ func (x *JobsStatsResponse) GetPolicy() *GroupPolicy {
 	return nil
 }
 
+// JobsLocateRequest asks which topics have a job.
+type JobsLocateRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job's message ID.
+	MessageId string `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// Name of the group. Topics without this group are not searched.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// The next_topic of the previous response; empty for the first call.
+	FromTopic     string `protobuf:"bytes,3,opt,name=from_topic,json=fromTopic,proto3" json:"from_topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsLocateRequest) Reset() {
+	*x = JobsLocateRequest{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsLocateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsLocateRequest) ProtoMessage() {}
+
+func (x *JobsLocateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsLocateRequest.ProtoReflect.Descriptor instead.
+func (*JobsLocateRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *JobsLocateRequest) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *JobsLocateRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *JobsLocateRequest) GetFromTopic() string {
+	if x != nil {
+		return x.FromTopic
+	}
+	return ""
+}
+
+// JobsLocateResponse is the result for a part of the topics.
+type JobsLocateResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topics that have such a job, sorted by name. Records.Describe with any_ordering_key returns it.
+	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// The topic with which to continue; empty if the search is complete.
+	NextTopic string `protobuf:"bytes,2,opt,name=next_topic,json=nextTopic,proto3" json:"next_topic,omitempty"`
+	// The topics that could not be searched.
+	UnavailableTopics []string `protobuf:"bytes,3,rep,name=unavailable_topics,json=unavailableTopics,proto3" json:"unavailable_topics,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *JobsLocateResponse) Reset() {
+	*x = JobsLocateResponse{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsLocateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsLocateResponse) ProtoMessage() {}
+
+func (x *JobsLocateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsLocateResponse.ProtoReflect.Descriptor instead.
+func (*JobsLocateResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *JobsLocateResponse) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *JobsLocateResponse) GetNextTopic() string {
+	if x != nil {
+		return x.NextTopic
+	}
+	return ""
+}
+
+func (x *JobsLocateResponse) GetUnavailableTopics() []string {
+	if x != nil {
+		return x.UnavailableTopics
+	}
+	return nil
+}
+
 // JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
 type JobErrorGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1098,7 +1226,7 @@ type JobErrorGroup struct {
 
 func (x *JobErrorGroup) Reset() {
 	*x = JobErrorGroup{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1110,7 +1238,7 @@ func (x *JobErrorGroup) String() string {
 func (*JobErrorGroup) ProtoMessage() {}
 
 func (x *JobErrorGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1123,7 +1251,7 @@ func (x *JobErrorGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobErrorGroup.ProtoReflect.Descriptor instead.
 func (*JobErrorGroup) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *JobErrorGroup) GetPattern() string {
@@ -1181,7 +1309,7 @@ type JobsChangeRequest struct {
 
 func (x *JobsChangeRequest) Reset() {
 	*x = JobsChangeRequest{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1193,7 +1321,7 @@ func (x *JobsChangeRequest) String() string {
 func (*JobsChangeRequest) ProtoMessage() {}
 
 func (x *JobsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1206,7 +1334,7 @@ func (x *JobsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsChangeRequest.ProtoReflect.Descriptor instead.
 func (*JobsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *JobsChangeRequest) GetTopic() string {
@@ -1294,7 +1422,7 @@ type JobRewind struct {
 
 func (x *JobRewind) Reset() {
 	*x = JobRewind{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1306,7 +1434,7 @@ func (x *JobRewind) String() string {
 func (*JobRewind) ProtoMessage() {}
 
 func (x *JobRewind) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1319,7 +1447,7 @@ func (x *JobRewind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRewind.ProtoReflect.Descriptor instead.
 func (*JobRewind) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *JobRewind) GetFromStep() string {
@@ -1375,7 +1503,7 @@ type JobsChangeResponse struct {
 
 func (x *JobsChangeResponse) Reset() {
 	*x = JobsChangeResponse{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1515,7 @@ func (x *JobsChangeResponse) String() string {
 func (*JobsChangeResponse) ProtoMessage() {}
 
 func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1528,7 @@ func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsChangeResponse.ProtoReflect.Descriptor instead.
 func (*JobsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *JobsChangeResponse) GetChanged() uint64 {
@@ -1468,7 +1596,7 @@ type DiscardedTimer struct {
 
 func (x *DiscardedTimer) Reset() {
 	*x = DiscardedTimer{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[14]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1608,7 @@ func (x *DiscardedTimer) String() string {
 func (*DiscardedTimer) ProtoMessage() {}
 
 func (x *DiscardedTimer) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[14]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1621,7 @@ func (x *DiscardedTimer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardedTimer.ProtoReflect.Descriptor instead.
 func (*DiscardedTimer) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscardedTimer) GetCall() string {
@@ -1541,7 +1669,7 @@ type JobsLeft struct {
 
 func (x *JobsLeft) Reset() {
 	*x = JobsLeft{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[15]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1681,7 @@ func (x *JobsLeft) String() string {
 func (*JobsLeft) ProtoMessage() {}
 
 func (x *JobsLeft) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[15]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1694,7 @@ func (x *JobsLeft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsLeft.ProtoReflect.Descriptor instead.
 func (*JobsLeft) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *JobsLeft) GetReason() string {
@@ -1688,7 +1816,18 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\adelayed\x18\x04 \x01(\x04R\adelayed\x12\x12\n" +
 	"\x04dead\x18\x05 \x01(\x04R\x04dead\x12&\n" +
 	"\x0foldest_ready_ms\x18\x06 \x01(\x03R\roldestReadyMs\x12/\n" +
-	"\x06policy\x18\a \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\"\x7f\n" +
+	"\x06policy\x18\a \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\"g\n" +
+	"\x11JobsLocateRequest\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x01 \x01(\tR\tmessageId\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1d\n" +
+	"\n" +
+	"from_topic\x18\x03 \x01(\tR\tfromTopic\"z\n" +
+	"\x12JobsLocateResponse\x12\x16\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\x12\x1d\n" +
+	"\n" +
+	"next_topic\x18\x02 \x01(\tR\tnextTopic\x12-\n" +
+	"\x12unavailable_topics\x18\x03 \x03(\tR\x11unavailableTopics\"\x7f\n" +
 	"\rJobErrorGroup\x12\x18\n" +
 	"\apattern\x18\x01 \x01(\tR\apattern\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
@@ -1745,13 +1884,14 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x16JOB_ACTION_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10JOB_ACTION_RETRY\x10\x01\x12\x15\n" +
 	"\x11JOB_ACTION_CANCEL\x10\x02\x12\x14\n" +
-	"\x10JOB_ACTION_PURGE\x10\x032\xe4\x02\n" +
+	"\x10JOB_ACTION_PURGE\x10\x032\xad\x03\n" +
 	"\x04Jobs\x12A\n" +
 	"\x04List\x12\x1b.almanac.v1.JobsListRequest\x1a\x1c.almanac.v1.JobsListResponse\x12D\n" +
 	"\x05Retry\x12\x1c.almanac.v1.JobsRetryRequest\x1a\x1d.almanac.v1.JobsRetryResponse\x12D\n" +
 	"\x05Count\x12\x1c.almanac.v1.JobsCountRequest\x1a\x1d.almanac.v1.JobsCountResponse\x12G\n" +
 	"\x06Change\x12\x1d.almanac.v1.JobsChangeRequest\x1a\x1e.almanac.v1.JobsChangeResponse\x12D\n" +
-	"\x05Stats\x12\x1c.almanac.v1.JobsStatsRequest\x1a\x1d.almanac.v1.JobsStatsResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\x05Stats\x12\x1c.almanac.v1.JobsStatsRequest\x1a\x1d.almanac.v1.JobsStatsResponse\x12G\n" +
+	"\x06Locate\x12\x1d.almanac.v1.JobsLocateRequest\x1a\x1e.almanac.v1.JobsLocateResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_jobs_proto_rawDescOnce sync.Once
@@ -1766,7 +1906,7 @@ func file_almanac_v1_jobs_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_jobs_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_almanac_v1_jobs_proto_goTypes = []any{
 	(JobState)(0),              // 0: almanac.v1.JobState
 	(JobAction)(0),             // 1: almanac.v1.JobAction
@@ -1780,47 +1920,51 @@ var file_almanac_v1_jobs_proto_goTypes = []any{
 	(*JobsCountResponse)(nil),  // 9: almanac.v1.JobsCountResponse
 	(*JobsStatsRequest)(nil),   // 10: almanac.v1.JobsStatsRequest
 	(*JobsStatsResponse)(nil),  // 11: almanac.v1.JobsStatsResponse
-	(*JobErrorGroup)(nil),      // 12: almanac.v1.JobErrorGroup
-	(*JobsChangeRequest)(nil),  // 13: almanac.v1.JobsChangeRequest
-	(*JobRewind)(nil),          // 14: almanac.v1.JobRewind
-	(*JobsChangeResponse)(nil), // 15: almanac.v1.JobsChangeResponse
-	(*DiscardedTimer)(nil),     // 16: almanac.v1.DiscardedTimer
-	(*JobsLeft)(nil),           // 17: almanac.v1.JobsLeft
-	(*Header)(nil),             // 18: almanac.v1.Header
-	(*StoredEvent)(nil),        // 19: almanac.v1.StoredEvent
-	(*EventRef)(nil),           // 20: almanac.v1.EventRef
-	(*GroupPolicy)(nil),        // 21: almanac.v1.GroupPolicy
+	(*JobsLocateRequest)(nil),  // 12: almanac.v1.JobsLocateRequest
+	(*JobsLocateResponse)(nil), // 13: almanac.v1.JobsLocateResponse
+	(*JobErrorGroup)(nil),      // 14: almanac.v1.JobErrorGroup
+	(*JobsChangeRequest)(nil),  // 15: almanac.v1.JobsChangeRequest
+	(*JobRewind)(nil),          // 16: almanac.v1.JobRewind
+	(*JobsChangeResponse)(nil), // 17: almanac.v1.JobsChangeResponse
+	(*DiscardedTimer)(nil),     // 18: almanac.v1.DiscardedTimer
+	(*JobsLeft)(nil),           // 19: almanac.v1.JobsLeft
+	(*Header)(nil),             // 20: almanac.v1.Header
+	(*StoredEvent)(nil),        // 21: almanac.v1.StoredEvent
+	(*EventRef)(nil),           // 22: almanac.v1.EventRef
+	(*GroupPolicy)(nil),        // 23: almanac.v1.GroupPolicy
 }
 var file_almanac_v1_jobs_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.JobSelector.states:type_name -> almanac.v1.JobState
-	18, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
-	19, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
+	20, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
+	21, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
 	0,  // 3: almanac.v1.Job.state:type_name -> almanac.v1.JobState
 	0,  // 4: almanac.v1.JobsListRequest.state:type_name -> almanac.v1.JobState
 	2,  // 5: almanac.v1.JobsListRequest.selector:type_name -> almanac.v1.JobSelector
 	3,  // 6: almanac.v1.JobsListResponse.jobs:type_name -> almanac.v1.Job
-	20, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
+	22, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
 	2,  // 8: almanac.v1.JobsCountRequest.selector:type_name -> almanac.v1.JobSelector
-	12, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
-	21, // 10: almanac.v1.JobsStatsResponse.policy:type_name -> almanac.v1.GroupPolicy
+	14, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
+	23, // 10: almanac.v1.JobsStatsResponse.policy:type_name -> almanac.v1.GroupPolicy
 	2,  // 11: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
 	1,  // 12: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
-	14, // 13: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
-	20, // 14: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
-	17, // 15: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
-	16, // 16: almanac.v1.JobsChangeResponse.timers:type_name -> almanac.v1.DiscardedTimer
+	16, // 13: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
+	22, // 14: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
+	19, // 15: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
+	18, // 16: almanac.v1.JobsChangeResponse.timers:type_name -> almanac.v1.DiscardedTimer
 	4,  // 17: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
 	6,  // 18: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
 	8,  // 19: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
-	13, // 20: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
+	15, // 20: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
 	10, // 21: almanac.v1.Jobs.Stats:input_type -> almanac.v1.JobsStatsRequest
-	5,  // 22: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
-	7,  // 23: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
-	9,  // 24: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
-	15, // 25: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
-	11, // 26: almanac.v1.Jobs.Stats:output_type -> almanac.v1.JobsStatsResponse
-	22, // [22:27] is the sub-list for method output_type
-	17, // [17:22] is the sub-list for method input_type
+	12, // 22: almanac.v1.Jobs.Locate:input_type -> almanac.v1.JobsLocateRequest
+	5,  // 23: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
+	7,  // 24: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
+	9,  // 25: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
+	17, // 26: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
+	11, // 27: almanac.v1.Jobs.Stats:output_type -> almanac.v1.JobsStatsResponse
+	13, // 28: almanac.v1.Jobs.Locate:output_type -> almanac.v1.JobsLocateResponse
+	23, // [23:29] is the sub-list for method output_type
+	17, // [17:23] is the sub-list for method input_type
 	17, // [17:17] is the sub-list for extension type_name
 	17, // [17:17] is the sub-list for extension extendee
 	0,  // [0:17] is the sub-list for field type_name
@@ -1842,7 +1986,7 @@ func file_almanac_v1_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_jobs_proto_rawDesc), len(file_almanac_v1_jobs_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

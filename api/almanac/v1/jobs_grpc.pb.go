@@ -24,6 +24,7 @@ const (
 	Jobs_Count_FullMethodName  = "/almanac.v1.Jobs/Count"
 	Jobs_Change_FullMethodName = "/almanac.v1.Jobs/Change"
 	Jobs_Stats_FullMethodName  = "/almanac.v1.Jobs/Stats"
+	Jobs_Locate_FullMethodName = "/almanac.v1.Jobs/Locate"
 )
 
 // JobsClient is the client API for Jobs service.
@@ -51,6 +52,9 @@ type JobsClient interface {
 	// Stats counts a group's unfinished and dead jobs by state, cheaply enough for an autoscaler. A
 	// missing group counts as one that starts at the earliest event.
 	Stats(ctx context.Context, in *JobsStatsRequest, opts ...grpc.CallOption) (*JobsStatsResponse, error)
+	// Locate searches the topics that the caller may read for jobs with a message ID, under any ordering
+	// key, and also for ended ones. It searches for about a second, in the order of the topics' names.
+	Locate(ctx context.Context, in *JobsLocateRequest, opts ...grpc.CallOption) (*JobsLocateResponse, error)
 }
 
 type jobsClient struct {
@@ -111,6 +115,16 @@ func (c *jobsClient) Stats(ctx context.Context, in *JobsStatsRequest, opts ...gr
 	return out, nil
 }
 
+func (c *jobsClient) Locate(ctx context.Context, in *JobsLocateRequest, opts ...grpc.CallOption) (*JobsLocateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(JobsLocateResponse)
+	err := c.cc.Invoke(ctx, Jobs_Locate_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // JobsServer is the server API for Jobs service.
 // All implementations must embed UnimplementedJobsServer
 // for forward compatibility.
@@ -136,6 +150,9 @@ type JobsServer interface {
 	// Stats counts a group's unfinished and dead jobs by state, cheaply enough for an autoscaler. A
 	// missing group counts as one that starts at the earliest event.
 	Stats(context.Context, *JobsStatsRequest) (*JobsStatsResponse, error)
+	// Locate searches the topics that the caller may read for jobs with a message ID, under any ordering
+	// key, and also for ended ones. It searches for about a second, in the order of the topics' names.
+	Locate(context.Context, *JobsLocateRequest) (*JobsLocateResponse, error)
 	mustEmbedUnimplementedJobsServer()
 }
 
@@ -160,6 +177,9 @@ func (UnimplementedJobsServer) Change(context.Context, *JobsChangeRequest) (*Job
 }
 func (UnimplementedJobsServer) Stats(context.Context, *JobsStatsRequest) (*JobsStatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Stats not implemented")
+}
+func (UnimplementedJobsServer) Locate(context.Context, *JobsLocateRequest) (*JobsLocateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Locate not implemented")
 }
 func (UnimplementedJobsServer) mustEmbedUnimplementedJobsServer() {}
 func (UnimplementedJobsServer) testEmbeddedByValue()              {}
@@ -272,6 +292,24 @@ func _Jobs_Stats_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Jobs_Locate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(JobsLocateRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Locate(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Locate_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Locate(ctx, req.(*JobsLocateRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Jobs_ServiceDesc is the grpc.ServiceDesc for Jobs service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -298,6 +336,10 @@ var Jobs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Stats",
 			Handler:    _Jobs_Stats_Handler,
+		},
+		{
+			MethodName: "Locate",
+			Handler:    _Jobs_Locate_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -137,7 +137,9 @@ type Schedule struct {
 	NextMs int64 `protobuf:"varint,4,opt,name=next_ms,json=nextMs,proto3" json:"next_ms,omitempty"`
 	// Number of runs that were skipped after outages, or because of no_overlap. For a cron rule, at
 	// most 1,000 runs are counted for each outage.
-	Skipped       uint64 `protobuf:"varint,5,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	Skipped uint64 `protobuf:"varint,5,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// Up to five runs, starting with that of next_ms. Only Get, List and ListAll return them.
+	Upcoming      []*ScheduleRun `protobuf:"bytes,6,rep,name=upcoming,proto3" json:"upcoming,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -207,6 +209,68 @@ func (x *Schedule) GetSkipped() uint64 {
 	return 0
 }
 
+func (x *Schedule) GetUpcoming() []*ScheduleRun {
+	if x != nil {
+		return x.Upcoming
+	}
+	return nil
+}
+
+// ScheduleRun is a future run of a schedule.
+type ScheduleRun struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the run is due, in milliseconds since 1970.
+	DueMs int64 `protobuf:"varint,1,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
+	// By how many seconds the schedule's time zone is ahead of UTC at that time.
+	UtcOffsetSeconds int32 `protobuf:"varint,2,opt,name=utc_offset_seconds,json=utcOffsetSeconds,proto3" json:"utc_offset_seconds,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *ScheduleRun) Reset() {
+	*x = ScheduleRun{}
+	mi := &file_almanac_v1_schedules_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScheduleRun) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScheduleRun) ProtoMessage() {}
+
+func (x *ScheduleRun) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_schedules_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScheduleRun.ProtoReflect.Descriptor instead.
+func (*ScheduleRun) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ScheduleRun) GetDueMs() int64 {
+	if x != nil {
+		return x.DueMs
+	}
+	return 0
+}
+
+func (x *ScheduleRun) GetUtcOffsetSeconds() int32 {
+	if x != nil {
+		return x.UtcOffsetSeconds
+	}
+	return 0
+}
+
 // SchedulesPutRequest creates a schedule or replaces its definition.
 type SchedulesPutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -224,7 +288,7 @@ type SchedulesPutRequest struct {
 
 func (x *SchedulesPutRequest) Reset() {
 	*x = SchedulesPutRequest{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[2]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -236,7 +300,7 @@ func (x *SchedulesPutRequest) String() string {
 func (*SchedulesPutRequest) ProtoMessage() {}
 
 func (x *SchedulesPutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[2]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -249,7 +313,7 @@ func (x *SchedulesPutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesPutRequest.ProtoReflect.Descriptor instead.
 func (*SchedulesPutRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{2}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SchedulesPutRequest) GetTopic() string {
@@ -295,7 +359,7 @@ type SchedulesPutResponse struct {
 
 func (x *SchedulesPutResponse) Reset() {
 	*x = SchedulesPutResponse{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[3]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -307,7 +371,7 @@ func (x *SchedulesPutResponse) String() string {
 func (*SchedulesPutResponse) ProtoMessage() {}
 
 func (x *SchedulesPutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[3]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -320,7 +384,7 @@ func (x *SchedulesPutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesPutResponse.ProtoReflect.Descriptor instead.
 func (*SchedulesPutResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SchedulesPutResponse) GetSchedule() *Schedule {
@@ -357,7 +421,7 @@ type SchedulesGetRequest struct {
 
 func (x *SchedulesGetRequest) Reset() {
 	*x = SchedulesGetRequest{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[4]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -369,7 +433,7 @@ func (x *SchedulesGetRequest) String() string {
 func (*SchedulesGetRequest) ProtoMessage() {}
 
 func (x *SchedulesGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[4]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -382,7 +446,7 @@ func (x *SchedulesGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesGetRequest.ProtoReflect.Descriptor instead.
 func (*SchedulesGetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SchedulesGetRequest) GetTopic() string {
@@ -410,7 +474,7 @@ type SchedulesGetResponse struct {
 
 func (x *SchedulesGetResponse) Reset() {
 	*x = SchedulesGetResponse{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[5]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -422,7 +486,7 @@ func (x *SchedulesGetResponse) String() string {
 func (*SchedulesGetResponse) ProtoMessage() {}
 
 func (x *SchedulesGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[5]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -435,7 +499,7 @@ func (x *SchedulesGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesGetResponse.ProtoReflect.Descriptor instead.
 func (*SchedulesGetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SchedulesGetResponse) GetSchedule() *Schedule {
@@ -461,7 +525,7 @@ type SchedulesListRequest struct {
 
 func (x *SchedulesListRequest) Reset() {
 	*x = SchedulesListRequest{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[6]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -473,7 +537,7 @@ func (x *SchedulesListRequest) String() string {
 func (*SchedulesListRequest) ProtoMessage() {}
 
 func (x *SchedulesListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[6]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -486,7 +550,7 @@ func (x *SchedulesListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesListRequest.ProtoReflect.Descriptor instead.
 func (*SchedulesListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SchedulesListRequest) GetTopic() string {
@@ -523,7 +587,7 @@ type SchedulesListResponse struct {
 
 func (x *SchedulesListResponse) Reset() {
 	*x = SchedulesListResponse{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[7]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -535,7 +599,7 @@ func (x *SchedulesListResponse) String() string {
 func (*SchedulesListResponse) ProtoMessage() {}
 
 func (x *SchedulesListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[7]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -548,7 +612,7 @@ func (x *SchedulesListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesListResponse.ProtoReflect.Descriptor instead.
 func (*SchedulesListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SchedulesListResponse) GetSchedules() []*Schedule {
@@ -563,6 +627,207 @@ func (x *SchedulesListResponse) GetNextAfter() string {
 		return x.NextAfter
 	}
 	return ""
+}
+
+// SchedulesListAllRequest asks for one page of the schedules of all topics.
+type SchedulesListAllRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Return only schedules whose name or topic contains this text, in any case.
+	Contains string `protobuf:"bytes,1,opt,name=contains,proto3" json:"contains,omitempty"`
+	// The topic at which the page starts. Pass next_topic from the previous response.
+	FromTopic string `protobuf:"bytes,2,opt,name=from_topic,json=fromTopic,proto3" json:"from_topic,omitempty"`
+	// In that topic, return only names after this one. Pass next_after from the previous response.
+	After string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
+	// Maximum number of schedules to return. The default and the maximum are 1,000.
+	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SchedulesListAllRequest) Reset() {
+	*x = SchedulesListAllRequest{}
+	mi := &file_almanac_v1_schedules_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SchedulesListAllRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SchedulesListAllRequest) ProtoMessage() {}
+
+func (x *SchedulesListAllRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_schedules_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SchedulesListAllRequest.ProtoReflect.Descriptor instead.
+func (*SchedulesListAllRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *SchedulesListAllRequest) GetContains() string {
+	if x != nil {
+		return x.Contains
+	}
+	return ""
+}
+
+func (x *SchedulesListAllRequest) GetFromTopic() string {
+	if x != nil {
+		return x.FromTopic
+	}
+	return ""
+}
+
+func (x *SchedulesListAllRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+func (x *SchedulesListAllRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+// SchedulesListAllResponse is the response to SchedulesListAllRequest.
+type SchedulesListAllResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The schedules.
+	Schedules []*TopicSchedule `protobuf:"bytes,1,rep,name=schedules,proto3" json:"schedules,omitempty"`
+	// The value of `from_topic` for the next page; empty if this is the last page.
+	NextTopic string `protobuf:"bytes,2,opt,name=next_topic,json=nextTopic,proto3" json:"next_topic,omitempty"`
+	// The value of `after` for the next page.
+	NextAfter string `protobuf:"bytes,3,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
+	// The topics whose schedules may be missing from this page, because they could not be read.
+	UnavailableTopics []string `protobuf:"bytes,4,rep,name=unavailable_topics,json=unavailableTopics,proto3" json:"unavailable_topics,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *SchedulesListAllResponse) Reset() {
+	*x = SchedulesListAllResponse{}
+	mi := &file_almanac_v1_schedules_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SchedulesListAllResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SchedulesListAllResponse) ProtoMessage() {}
+
+func (x *SchedulesListAllResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_schedules_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SchedulesListAllResponse.ProtoReflect.Descriptor instead.
+func (*SchedulesListAllResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *SchedulesListAllResponse) GetSchedules() []*TopicSchedule {
+	if x != nil {
+		return x.Schedules
+	}
+	return nil
+}
+
+func (x *SchedulesListAllResponse) GetNextTopic() string {
+	if x != nil {
+		return x.NextTopic
+	}
+	return ""
+}
+
+func (x *SchedulesListAllResponse) GetNextAfter() string {
+	if x != nil {
+		return x.NextAfter
+	}
+	return ""
+}
+
+func (x *SchedulesListAllResponse) GetUnavailableTopics() []string {
+	if x != nil {
+		return x.UnavailableTopics
+	}
+	return nil
+}
+
+// TopicSchedule is a schedule together with its topic.
+type TopicSchedule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The schedule.
+	Schedule      *Schedule `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TopicSchedule) Reset() {
+	*x = TopicSchedule{}
+	mi := &file_almanac_v1_schedules_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicSchedule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicSchedule) ProtoMessage() {}
+
+func (x *TopicSchedule) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_schedules_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicSchedule.ProtoReflect.Descriptor instead.
+func (*TopicSchedule) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *TopicSchedule) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *TopicSchedule) GetSchedule() *Schedule {
+	if x != nil {
+		return x.Schedule
+	}
+	return nil
 }
 
 // SchedulesSetPausedRequest pauses or resumes a schedule.
@@ -582,7 +847,7 @@ type SchedulesSetPausedRequest struct {
 
 func (x *SchedulesSetPausedRequest) Reset() {
 	*x = SchedulesSetPausedRequest{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[8]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -594,7 +859,7 @@ func (x *SchedulesSetPausedRequest) String() string {
 func (*SchedulesSetPausedRequest) ProtoMessage() {}
 
 func (x *SchedulesSetPausedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[8]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -607,7 +872,7 @@ func (x *SchedulesSetPausedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesSetPausedRequest.ProtoReflect.Descriptor instead.
 func (*SchedulesSetPausedRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SchedulesSetPausedRequest) GetTopic() string {
@@ -651,7 +916,7 @@ type SchedulesSetPausedResponse struct {
 
 func (x *SchedulesSetPausedResponse) Reset() {
 	*x = SchedulesSetPausedResponse{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[9]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -663,7 +928,7 @@ func (x *SchedulesSetPausedResponse) String() string {
 func (*SchedulesSetPausedResponse) ProtoMessage() {}
 
 func (x *SchedulesSetPausedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[9]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -676,7 +941,7 @@ func (x *SchedulesSetPausedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesSetPausedResponse.ProtoReflect.Descriptor instead.
 func (*SchedulesSetPausedResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SchedulesSetPausedResponse) GetSchedule() *Schedule {
@@ -708,7 +973,7 @@ type SchedulesDeleteRequest struct {
 
 func (x *SchedulesDeleteRequest) Reset() {
 	*x = SchedulesDeleteRequest{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[10]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -720,7 +985,7 @@ func (x *SchedulesDeleteRequest) String() string {
 func (*SchedulesDeleteRequest) ProtoMessage() {}
 
 func (x *SchedulesDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[10]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -733,7 +998,7 @@ func (x *SchedulesDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesDeleteRequest.ProtoReflect.Descriptor instead.
 func (*SchedulesDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SchedulesDeleteRequest) GetTopic() string {
@@ -766,7 +1031,7 @@ type SchedulesDeleteResponse struct {
 
 func (x *SchedulesDeleteResponse) Reset() {
 	*x = SchedulesDeleteResponse{}
-	mi := &file_almanac_v1_schedules_proto_msgTypes[11]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -778,7 +1043,7 @@ func (x *SchedulesDeleteResponse) String() string {
 func (*SchedulesDeleteResponse) ProtoMessage() {}
 
 func (x *SchedulesDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_schedules_proto_msgTypes[11]
+	mi := &file_almanac_v1_schedules_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +1056,7 @@ func (x *SchedulesDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchedulesDeleteResponse.ProtoReflect.Descriptor instead.
 func (*SchedulesDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_schedules_proto_rawDescGZIP(), []int{15}
 }
 
 var File_almanac_v1_schedules_proto protoreflect.FileDescriptor
@@ -809,7 +1074,7 @@ const file_almanac_v1_schedules_proto_rawDesc = "" +
 	"\aheaders\x18\x05 \x03(\v2\x12.almanac.v1.HeaderR\aheaders\x12\x18\n" +
 	"\apayload\x18\x06 \x01(\fR\apayload\x12%\n" +
 	"\n" +
-	"no_overlap\x18\a \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\tnoOverlap\"\xa9\x01\n" +
+	"no_overlap\x18\a \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\tnoOverlap\"\xde\x01\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12>\n" +
 	"\n" +
@@ -817,7 +1082,11 @@ const file_almanac_v1_schedules_proto_rawDesc = "" +
 	"definition\x12\x16\n" +
 	"\x06paused\x18\x03 \x01(\bR\x06paused\x12\x17\n" +
 	"\anext_ms\x18\x04 \x01(\x03R\x06nextMs\x12\x18\n" +
-	"\askipped\x18\x05 \x01(\x04R\askipped\"\xb5\x01\n" +
+	"\askipped\x18\x05 \x01(\x04R\askipped\x123\n" +
+	"\bupcoming\x18\x06 \x03(\v2\x17.almanac.v1.ScheduleRunR\bupcoming\"R\n" +
+	"\vScheduleRun\x12\x15\n" +
+	"\x06due_ms\x18\x01 \x01(\x03R\x05dueMs\x12,\n" +
+	"\x12utc_offset_seconds\x18\x02 \x01(\x05R\x10utcOffsetSeconds\"\xb5\x01\n" +
 	"\x13SchedulesPutRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12>\n" +
@@ -842,7 +1111,23 @@ const file_almanac_v1_schedules_proto_rawDesc = "" +
 	"\x15SchedulesListResponse\x122\n" +
 	"\tschedules\x18\x01 \x03(\v2\x14.almanac.v1.ScheduleR\tschedules\x12\x1d\n" +
 	"\n" +
-	"next_after\x18\x02 \x01(\tR\tnextAfter\"\x93\x01\n" +
+	"next_after\x18\x02 \x01(\tR\tnextAfter\"\x80\x01\n" +
+	"\x17SchedulesListAllRequest\x12\x1a\n" +
+	"\bcontains\x18\x01 \x01(\tR\bcontains\x12\x1d\n" +
+	"\n" +
+	"from_topic\x18\x02 \x01(\tR\tfromTopic\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\"\xc0\x01\n" +
+	"\x18SchedulesListAllResponse\x127\n" +
+	"\tschedules\x18\x01 \x03(\v2\x19.almanac.v1.TopicScheduleR\tschedules\x12\x1d\n" +
+	"\n" +
+	"next_topic\x18\x02 \x01(\tR\tnextTopic\x12\x1d\n" +
+	"\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\x12-\n" +
+	"\x12unavailable_topics\x18\x04 \x03(\tR\x11unavailableTopics\"W\n" +
+	"\rTopicSchedule\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x120\n" +
+	"\bschedule\x18\x02 \x01(\v2\x14.almanac.v1.ScheduleR\bschedule\"\x93\x01\n" +
 	"\x19SchedulesSetPausedRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -857,11 +1142,12 @@ const file_almanac_v1_schedules_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x124\n" +
 	"\n" +
 	"request_id\x18\x03 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"\x19\n" +
-	"\x17SchedulesDeleteResponse2\x9b\x03\n" +
+	"\x17SchedulesDeleteResponse2\xf1\x03\n" +
 	"\tSchedules\x12H\n" +
 	"\x03Put\x12\x1f.almanac.v1.SchedulesPutRequest\x1a .almanac.v1.SchedulesPutResponse\x12H\n" +
 	"\x03Get\x12\x1f.almanac.v1.SchedulesGetRequest\x1a .almanac.v1.SchedulesGetResponse\x12K\n" +
-	"\x04List\x12 .almanac.v1.SchedulesListRequest\x1a!.almanac.v1.SchedulesListResponse\x12Z\n" +
+	"\x04List\x12 .almanac.v1.SchedulesListRequest\x1a!.almanac.v1.SchedulesListResponse\x12T\n" +
+	"\aListAll\x12#.almanac.v1.SchedulesListAllRequest\x1a$.almanac.v1.SchedulesListAllResponse\x12Z\n" +
 	"\tSetPaused\x12%.almanac.v1.SchedulesSetPausedRequest\x1a&.almanac.v1.SchedulesSetPausedResponse\x12Q\n" +
 	"\x06Delete\x12\".almanac.v1.SchedulesDeleteRequest\x1a#.almanac.v1.SchedulesDeleteResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
@@ -877,49 +1163,58 @@ func file_almanac_v1_schedules_proto_rawDescGZIP() []byte {
 	return file_almanac_v1_schedules_proto_rawDescData
 }
 
-var file_almanac_v1_schedules_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_almanac_v1_schedules_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_almanac_v1_schedules_proto_goTypes = []any{
 	(*ScheduleDefinition)(nil),         // 0: almanac.v1.ScheduleDefinition
 	(*Schedule)(nil),                   // 1: almanac.v1.Schedule
-	(*SchedulesPutRequest)(nil),        // 2: almanac.v1.SchedulesPutRequest
-	(*SchedulesPutResponse)(nil),       // 3: almanac.v1.SchedulesPutResponse
-	(*SchedulesGetRequest)(nil),        // 4: almanac.v1.SchedulesGetRequest
-	(*SchedulesGetResponse)(nil),       // 5: almanac.v1.SchedulesGetResponse
-	(*SchedulesListRequest)(nil),       // 6: almanac.v1.SchedulesListRequest
-	(*SchedulesListResponse)(nil),      // 7: almanac.v1.SchedulesListResponse
-	(*SchedulesSetPausedRequest)(nil),  // 8: almanac.v1.SchedulesSetPausedRequest
-	(*SchedulesSetPausedResponse)(nil), // 9: almanac.v1.SchedulesSetPausedResponse
-	(*SchedulesDeleteRequest)(nil),     // 10: almanac.v1.SchedulesDeleteRequest
-	(*SchedulesDeleteResponse)(nil),    // 11: almanac.v1.SchedulesDeleteResponse
-	(*Header)(nil),                     // 12: almanac.v1.Header
-	(*RequestId)(nil),                  // 13: almanac.v1.RequestId
+	(*ScheduleRun)(nil),                // 2: almanac.v1.ScheduleRun
+	(*SchedulesPutRequest)(nil),        // 3: almanac.v1.SchedulesPutRequest
+	(*SchedulesPutResponse)(nil),       // 4: almanac.v1.SchedulesPutResponse
+	(*SchedulesGetRequest)(nil),        // 5: almanac.v1.SchedulesGetRequest
+	(*SchedulesGetResponse)(nil),       // 6: almanac.v1.SchedulesGetResponse
+	(*SchedulesListRequest)(nil),       // 7: almanac.v1.SchedulesListRequest
+	(*SchedulesListResponse)(nil),      // 8: almanac.v1.SchedulesListResponse
+	(*SchedulesListAllRequest)(nil),    // 9: almanac.v1.SchedulesListAllRequest
+	(*SchedulesListAllResponse)(nil),   // 10: almanac.v1.SchedulesListAllResponse
+	(*TopicSchedule)(nil),              // 11: almanac.v1.TopicSchedule
+	(*SchedulesSetPausedRequest)(nil),  // 12: almanac.v1.SchedulesSetPausedRequest
+	(*SchedulesSetPausedResponse)(nil), // 13: almanac.v1.SchedulesSetPausedResponse
+	(*SchedulesDeleteRequest)(nil),     // 14: almanac.v1.SchedulesDeleteRequest
+	(*SchedulesDeleteResponse)(nil),    // 15: almanac.v1.SchedulesDeleteResponse
+	(*Header)(nil),                     // 16: almanac.v1.Header
+	(*RequestId)(nil),                  // 17: almanac.v1.RequestId
 }
 var file_almanac_v1_schedules_proto_depIdxs = []int32{
-	12, // 0: almanac.v1.ScheduleDefinition.headers:type_name -> almanac.v1.Header
+	16, // 0: almanac.v1.ScheduleDefinition.headers:type_name -> almanac.v1.Header
 	0,  // 1: almanac.v1.Schedule.definition:type_name -> almanac.v1.ScheduleDefinition
-	0,  // 2: almanac.v1.SchedulesPutRequest.definition:type_name -> almanac.v1.ScheduleDefinition
-	13, // 3: almanac.v1.SchedulesPutRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 4: almanac.v1.SchedulesPutResponse.schedule:type_name -> almanac.v1.Schedule
-	1,  // 5: almanac.v1.SchedulesGetResponse.schedule:type_name -> almanac.v1.Schedule
-	1,  // 6: almanac.v1.SchedulesListResponse.schedules:type_name -> almanac.v1.Schedule
-	13, // 7: almanac.v1.SchedulesSetPausedRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 8: almanac.v1.SchedulesSetPausedResponse.schedule:type_name -> almanac.v1.Schedule
-	13, // 9: almanac.v1.SchedulesDeleteRequest.request_id:type_name -> almanac.v1.RequestId
-	2,  // 10: almanac.v1.Schedules.Put:input_type -> almanac.v1.SchedulesPutRequest
-	4,  // 11: almanac.v1.Schedules.Get:input_type -> almanac.v1.SchedulesGetRequest
-	6,  // 12: almanac.v1.Schedules.List:input_type -> almanac.v1.SchedulesListRequest
-	8,  // 13: almanac.v1.Schedules.SetPaused:input_type -> almanac.v1.SchedulesSetPausedRequest
-	10, // 14: almanac.v1.Schedules.Delete:input_type -> almanac.v1.SchedulesDeleteRequest
-	3,  // 15: almanac.v1.Schedules.Put:output_type -> almanac.v1.SchedulesPutResponse
-	5,  // 16: almanac.v1.Schedules.Get:output_type -> almanac.v1.SchedulesGetResponse
-	7,  // 17: almanac.v1.Schedules.List:output_type -> almanac.v1.SchedulesListResponse
-	9,  // 18: almanac.v1.Schedules.SetPaused:output_type -> almanac.v1.SchedulesSetPausedResponse
-	11, // 19: almanac.v1.Schedules.Delete:output_type -> almanac.v1.SchedulesDeleteResponse
-	15, // [15:20] is the sub-list for method output_type
-	10, // [10:15] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	2,  // 2: almanac.v1.Schedule.upcoming:type_name -> almanac.v1.ScheduleRun
+	0,  // 3: almanac.v1.SchedulesPutRequest.definition:type_name -> almanac.v1.ScheduleDefinition
+	17, // 4: almanac.v1.SchedulesPutRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 5: almanac.v1.SchedulesPutResponse.schedule:type_name -> almanac.v1.Schedule
+	1,  // 6: almanac.v1.SchedulesGetResponse.schedule:type_name -> almanac.v1.Schedule
+	1,  // 7: almanac.v1.SchedulesListResponse.schedules:type_name -> almanac.v1.Schedule
+	11, // 8: almanac.v1.SchedulesListAllResponse.schedules:type_name -> almanac.v1.TopicSchedule
+	1,  // 9: almanac.v1.TopicSchedule.schedule:type_name -> almanac.v1.Schedule
+	17, // 10: almanac.v1.SchedulesSetPausedRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 11: almanac.v1.SchedulesSetPausedResponse.schedule:type_name -> almanac.v1.Schedule
+	17, // 12: almanac.v1.SchedulesDeleteRequest.request_id:type_name -> almanac.v1.RequestId
+	3,  // 13: almanac.v1.Schedules.Put:input_type -> almanac.v1.SchedulesPutRequest
+	5,  // 14: almanac.v1.Schedules.Get:input_type -> almanac.v1.SchedulesGetRequest
+	7,  // 15: almanac.v1.Schedules.List:input_type -> almanac.v1.SchedulesListRequest
+	9,  // 16: almanac.v1.Schedules.ListAll:input_type -> almanac.v1.SchedulesListAllRequest
+	12, // 17: almanac.v1.Schedules.SetPaused:input_type -> almanac.v1.SchedulesSetPausedRequest
+	14, // 18: almanac.v1.Schedules.Delete:input_type -> almanac.v1.SchedulesDeleteRequest
+	4,  // 19: almanac.v1.Schedules.Put:output_type -> almanac.v1.SchedulesPutResponse
+	6,  // 20: almanac.v1.Schedules.Get:output_type -> almanac.v1.SchedulesGetResponse
+	8,  // 21: almanac.v1.Schedules.List:output_type -> almanac.v1.SchedulesListResponse
+	10, // 22: almanac.v1.Schedules.ListAll:output_type -> almanac.v1.SchedulesListAllResponse
+	13, // 23: almanac.v1.Schedules.SetPaused:output_type -> almanac.v1.SchedulesSetPausedResponse
+	15, // 24: almanac.v1.Schedules.Delete:output_type -> almanac.v1.SchedulesDeleteResponse
+	19, // [19:25] is the sub-list for method output_type
+	13, // [13:19] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_schedules_proto_init() }
@@ -936,7 +1231,7 @@ func file_almanac_v1_schedules_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_schedules_proto_rawDesc), len(file_almanac_v1_schedules_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

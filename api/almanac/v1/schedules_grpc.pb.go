@@ -22,6 +22,7 @@ const (
 	Schedules_Put_FullMethodName       = "/almanac.v1.Schedules/Put"
 	Schedules_Get_FullMethodName       = "/almanac.v1.Schedules/Get"
 	Schedules_List_FullMethodName      = "/almanac.v1.Schedules/List"
+	Schedules_ListAll_FullMethodName   = "/almanac.v1.Schedules/ListAll"
 	Schedules_SetPaused_FullMethodName = "/almanac.v1.Schedules/SetPaused"
 	Schedules_Delete_FullMethodName    = "/almanac.v1.Schedules/Delete"
 )
@@ -44,6 +45,9 @@ type SchedulesClient interface {
 	Get(ctx context.Context, in *SchedulesGetRequest, opts ...grpc.CallOption) (*SchedulesGetResponse, error)
 	// List returns one page of a topic's schedules, sorted by name.
 	List(ctx context.Context, in *SchedulesListRequest, opts ...grpc.CallOption) (*SchedulesListResponse, error)
+	// ListAll returns one page of the schedules of all topics that the caller may read, sorted by topic
+	// and name. A page ends after about a second, so it can be empty although more follows.
+	ListAll(ctx context.Context, in *SchedulesListAllRequest, opts ...grpc.CallOption) (*SchedulesListAllResponse, error)
 	// SetPaused pauses or resumes a schedule. Runs whose time passes during a pause are never published.
 	SetPaused(ctx context.Context, in *SchedulesSetPausedRequest, opts ...grpc.CallOption) (*SchedulesSetPausedResponse, error)
 	// Delete deletes a schedule. Runs that are already due stay in the topic.
@@ -88,6 +92,16 @@ func (c *schedulesClient) List(ctx context.Context, in *SchedulesListRequest, op
 	return out, nil
 }
 
+func (c *schedulesClient) ListAll(ctx context.Context, in *SchedulesListAllRequest, opts ...grpc.CallOption) (*SchedulesListAllResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SchedulesListAllResponse)
+	err := c.cc.Invoke(ctx, Schedules_ListAll_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *schedulesClient) SetPaused(ctx context.Context, in *SchedulesSetPausedRequest, opts ...grpc.CallOption) (*SchedulesSetPausedResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SchedulesSetPausedResponse)
@@ -126,6 +140,9 @@ type SchedulesServer interface {
 	Get(context.Context, *SchedulesGetRequest) (*SchedulesGetResponse, error)
 	// List returns one page of a topic's schedules, sorted by name.
 	List(context.Context, *SchedulesListRequest) (*SchedulesListResponse, error)
+	// ListAll returns one page of the schedules of all topics that the caller may read, sorted by topic
+	// and name. A page ends after about a second, so it can be empty although more follows.
+	ListAll(context.Context, *SchedulesListAllRequest) (*SchedulesListAllResponse, error)
 	// SetPaused pauses or resumes a schedule. Runs whose time passes during a pause are never published.
 	SetPaused(context.Context, *SchedulesSetPausedRequest) (*SchedulesSetPausedResponse, error)
 	// Delete deletes a schedule. Runs that are already due stay in the topic.
@@ -148,6 +165,9 @@ func (UnimplementedSchedulesServer) Get(context.Context, *SchedulesGetRequest) (
 }
 func (UnimplementedSchedulesServer) List(context.Context, *SchedulesListRequest) (*SchedulesListResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method List not implemented")
+}
+func (UnimplementedSchedulesServer) ListAll(context.Context, *SchedulesListAllRequest) (*SchedulesListAllResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListAll not implemented")
 }
 func (UnimplementedSchedulesServer) SetPaused(context.Context, *SchedulesSetPausedRequest) (*SchedulesSetPausedResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetPaused not implemented")
@@ -230,6 +250,24 @@ func _Schedules_List_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Schedules_ListAll_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SchedulesListAllRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(SchedulesServer).ListAll(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Schedules_ListAll_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(SchedulesServer).ListAll(ctx, req.(*SchedulesListAllRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Schedules_SetPaused_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SchedulesSetPausedRequest)
 	if err := dec(in); err != nil {
@@ -284,6 +322,10 @@ var Schedules_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "List",
 			Handler:    _Schedules_List_Handler,
+		},
+		{
+			MethodName: "ListAll",
+			Handler:    _Schedules_ListAll_Handler,
 		},
 		{
 			MethodName: "SetPaused",

@@ -232,9 +232,14 @@ func New(o Options) *Server {
 	s.deadLetters = &deadLettersServer{
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
-	s.jobs = &jobsServer{errorEncoder: errs, jobs: o.Jobs, groups: s.groups, memory: o.MemoryLimiter, now: o.Now}
+	topics := &topicWalker{list: s.events.listedTopics, authorizer: o.Authorizer}
+	s.jobs = &jobsServer{
+		errorEncoder: errs, jobs: o.Jobs, groups: s.groups, topics: topics, memory: o.MemoryLimiter, now: o.Now,
+	}
 	s.records = &recordsServer{errorEncoder: errs, records: o.Records, deliveries: s.events}
-	s.schedules = &schedulesServer{now: o.Now, errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
+	s.schedules = &schedulesServer{
+		now: o.Now, errorEncoder: errs, schedules: o.Schedules, topics: topics, limits: &o.Limits,
+	}
 	s.backups = &backupsServer{
 		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
 	}

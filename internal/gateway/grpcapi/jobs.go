@@ -32,6 +32,7 @@ type Jobs interface {
 	Jobs(ctx context.Context, q *events.JobQuery, take func(*events.Job) bool) (*events.JobMark, error)
 	CountJobs(ctx context.Context, q *events.JobQuery, byError bool) (events.JobCounts, error)
 	JobStats(ctx context.Context, topic, group string) (events.JobStats, error)
+	FindJobs(ctx context.Context, topic, group, id string) ([]events.Record, error)
 	ChangeJobs(ctx context.Context, c *events.JobChange) (events.JobsChanged, error)
 	Retry(ctx context.Context, topic, name string, ref *events.Ref) error
 	Cancelling(ctx context.Context, topic, group string, refs []events.Ref) (indexes []int, err error)
@@ -43,6 +44,7 @@ type jobsServer struct {
 	*errorEncoder
 	jobs   Jobs
 	groups *groupsServer
+	topics *topicWalker
 	memory *admission.MemoryLimiter
 	now    func() time.Time
 }

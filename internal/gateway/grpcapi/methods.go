@@ -74,6 +74,8 @@ var Methods = auth.Methods{
 	almanacv1.Schedules_Delete_FullMethodName: auth.Recorded(onTopic(rbac.Manage), "topic", "name"),
 	almanacv1.Schedules_Get_FullMethodName:    auth.Unmetered(onTopic(rbac.Inspect)),
 	almanacv1.Schedules_List_FullMethodName:   auth.Unmetered(onTopic(rbac.Inspect)),
+	// ListAll needs no permission, because its handler omits topics that the caller may not read.
+	almanacv1.Schedules_ListAll_FullMethodName: auth.Metered(auth.Always()),
 
 	almanacv1.DeadLetters_List_FullMethodName:    auth.Metered(onDeadLetters(rbac.Inspect)),
 	almanacv1.DeadLetters_Get_FullMethodName:     auth.Metered(onDeadLetters(rbac.Inspect)),
@@ -84,6 +86,8 @@ var Methods = auth.Methods{
 	almanacv1.Jobs_Count_FullMethodName: auth.Metered(onTopic(rbac.Inspect)),
 	almanacv1.Jobs_Retry_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Jobs_Stats_FullMethodName: auth.Metered(onTopic(rbac.Inspect)),
+	// Locate needs no permission, because its handler omits topics that the caller may not read.
+	almanacv1.Jobs_Locate_FullMethodName: auth.Metered(auth.Always()),
 	// A rewind destroys a part of a history, so the audit log must show who asked for it.
 	almanacv1.Jobs_Change_FullMethodName: {
 		Rule: auth.Needs(changeJobsGrants), Metering: auth.Counted, AuditIf: hasRewound,

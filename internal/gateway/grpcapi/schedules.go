@@ -18,6 +18,7 @@ type schedulesServer struct {
 	almanacv1.UnsafeSchedulesServer
 	*errorEncoder
 	schedules Schedules
+	topics    *topicWalker
 	limits    *Limits
 	now       func() time.Time
 }
@@ -115,7 +116,7 @@ func (s *schedulesServer) Get(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	return &almanacv1.SchedulesGetResponse{Schedule: scheduleMessage(&found, new(recur.Cache))}, nil
+	return &almanacv1.SchedulesGetResponse{Schedule: s.withUpcomingRuns(&found, new(recur.Cache))}, nil
 }
 
 // List implements almanacv1.SchedulesServer.
@@ -134,7 +135,7 @@ func (s *schedulesServer) List(
 	resp := &almanacv1.SchedulesListResponse{NextAfter: next}
 	var rules recur.Cache
 	for i := range page {
-		resp.Schedules = append(resp.Schedules, scheduleMessage(&page[i], &rules))
+		resp.Schedules = append(resp.Schedules, s.withUpcomingRuns(&page[i], &rules))
 	}
 	return resp, s.status(err)
 }

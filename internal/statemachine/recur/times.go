@@ -43,6 +43,16 @@ func (t *Times) Next(afterMS int64) int64 {
 	}
 }
 
+// OffsetSeconds returns how far the rule's time zone is ahead of UTC at a time. An interval has no
+// zone, and so no offset.
+func (t *Times) OffsetSeconds(ms int64) int {
+	if t.cron == nil {
+		return 0
+	}
+	_, offset := time.UnixMilli(ms).In(t.zone).Zone()
+	return offset
+}
+
 // period is an interval of time in which a zone's offset from UTC does not change. All fields are
 // in seconds.
 type period struct {

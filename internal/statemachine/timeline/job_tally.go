@@ -33,7 +33,7 @@ type TallyJob struct {
 	Position  base.Position
 }
 
-// TallyMark is the progress of a tally, which reads each partition's retry list before its timeline.
+// TallyMark is the progress of a tally. That reads a partition's retry list before its timeline.
 type TallyMark struct {
 	Partition base.Partition
 	Retry     RetryTurn     // the last retry entry that was counted

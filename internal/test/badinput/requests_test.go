@@ -179,7 +179,7 @@ var methods = []string{
 	"/almanac.v1.Groups/Delete", "/almanac.v1.DeadLetters/List", "/almanac.v1.DeadLetters/Get",
 	"/almanac.v1.DeadLetters/Redrive", "/almanac.v1.DeadLetters/Purge",
 	"/almanac.v1.Jobs/List", "/almanac.v1.Jobs/Retry", "/almanac.v1.Jobs/Count", "/almanac.v1.Jobs/Change",
-	"/almanac.v1.Jobs/Stats",
+	"/almanac.v1.Jobs/Stats", "/almanac.v1.Jobs/Locate",
 	"/almanac.v1.Records/Write", "/almanac.v1.Records/Load", "/almanac.v1.Records/Await",
 	"/almanac.v1.Records/AwaitAll", "/almanac.v1.Records/Describe", "/almanac.v1.Records/Signal",
 	"/almanac.v1.Keyspaces/Create", "/almanac.v1.Keyspaces/Alter", "/almanac.v1.Keyspaces/Delete",

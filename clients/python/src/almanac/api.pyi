@@ -1811,6 +1811,18 @@ class JobsStatsResponse(Message):
     policy: GroupPolicy
     def __init__(self, *, pending: b.int | None = ..., ready: b.int | None = ..., running: b.int | None = ..., delayed: b.int | None = ..., dead: b.int | None = ..., oldest_ready_ms: b.int | None = ..., policy: GroupPolicy | None = ...) -> None: ...
 
+class JobsLocateRequest(Message):
+    message_id: b.str
+    group: b.str
+    from_topic: b.str
+    def __init__(self, *, message_id: b.str | None = ..., group: b.str | None = ..., from_topic: b.str | None = ...) -> None: ...
+
+class JobsLocateResponse(Message):
+    topics: MutableSequence[b.str]
+    next_topic: b.str
+    unavailable_topics: MutableSequence[b.str]
+    def __init__(self, *, topics: Iterable[b.str] | None = ..., next_topic: b.str | None = ..., unavailable_topics: Iterable[b.str] | None = ...) -> None: ...
+
 class JobErrorGroup(Message):
     pattern: b.str
     count: b.int
@@ -1865,6 +1877,7 @@ class Jobs:
     Count: _Method[JobsCountRequest, JobsCountResponse]
     Change: _Method[JobsChangeRequest, JobsChangeResponse]
     Stats: _Method[JobsStatsRequest, JobsStatsResponse]
+    Locate: _Method[JobsLocateRequest, JobsLocateResponse]
 
 # almanac/v1/keyspaces.proto
 
@@ -2480,7 +2493,13 @@ class Schedule(Message):
     paused: b.bool
     next_ms: b.int
     skipped: b.int
-    def __init__(self, *, name: b.str | None = ..., definition: ScheduleDefinition | None = ..., paused: b.bool | None = ..., next_ms: b.int | None = ..., skipped: b.int | None = ...) -> None: ...
+    upcoming: MutableSequence[ScheduleRun]
+    def __init__(self, *, name: b.str | None = ..., definition: ScheduleDefinition | None = ..., paused: b.bool | None = ..., next_ms: b.int | None = ..., skipped: b.int | None = ..., upcoming: Iterable[ScheduleRun] | None = ...) -> None: ...
+
+class ScheduleRun(Message):
+    due_ms: b.int
+    utc_offset_seconds: b.int
+    def __init__(self, *, due_ms: b.int | None = ..., utc_offset_seconds: b.int | None = ...) -> None: ...
 
 class SchedulesPutRequest(Message):
     topic: b.str
@@ -2515,6 +2534,25 @@ class SchedulesListResponse(Message):
     next_after: b.str
     def __init__(self, *, schedules: Iterable[Schedule] | None = ..., next_after: b.str | None = ...) -> None: ...
 
+class SchedulesListAllRequest(Message):
+    contains: b.str
+    from_topic: b.str
+    after: b.str
+    limit: b.int
+    def __init__(self, *, contains: b.str | None = ..., from_topic: b.str | None = ..., after: b.str | None = ..., limit: b.int | None = ...) -> None: ...
+
+class SchedulesListAllResponse(Message):
+    schedules: MutableSequence[TopicSchedule]
+    next_topic: b.str
+    next_after: b.str
+    unavailable_topics: MutableSequence[b.str]
+    def __init__(self, *, schedules: Iterable[TopicSchedule] | None = ..., next_topic: b.str | None = ..., next_after: b.str | None = ..., unavailable_topics: Iterable[b.str] | None = ...) -> None: ...
+
+class TopicSchedule(Message):
+    topic: b.str
+    schedule: Schedule
+    def __init__(self, *, topic: b.str | None = ..., schedule: Schedule | None = ...) -> None: ...
+
 class SchedulesSetPausedRequest(Message):
     topic: b.str
     name: b.str
@@ -2540,6 +2578,7 @@ class Schedules:
     Put: _Method[SchedulesPutRequest, SchedulesPutResponse]
     Get: _Method[SchedulesGetRequest, SchedulesGetResponse]
     List: _Method[SchedulesListRequest, SchedulesListResponse]
+    ListAll: _Method[SchedulesListAllRequest, SchedulesListAllResponse]
     SetPaused: _Method[SchedulesSetPausedRequest, SchedulesSetPausedResponse]
     Delete: _Method[SchedulesDeleteRequest, SchedulesDeleteResponse]
 

@@ -15,7 +15,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/jobs.proto.
  */
 export const file_almanac_v1_jobs: GenFile = /*@__PURE__*/
-  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEimAQKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBARIbCgZudW1iZXIYDCABKARCBsC2qJoCCkgJiAEBEhoKCmJsb2Nrc19rZXkYDSABKAhCBsC2qJoCCkIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb25CCQoHX251bWJlciLCAgoDSm9iEiYKBWV2ZW50GAEgASgLMhcuYWxtYW5hYy52MS5TdG9yZWRFdmVudBIjCgVzdGF0ZRgCIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIQCghmYWlsdXJlcxgEIAEoDRINCgVlcnJvchgFIAEoCRIQCghzaW5jZV9tcxgGIAEoAxITCgtkZWFkbGluZV9tcxgHIAEoAxIOCgZtZW1iZXIYCCABKAkSFwoPbmV4dF9hdHRlbXB0X21zGAkgASgDEg8KB2RpZWRfbXMYCiABKAMSDgoGbnVtYmVyGAsgASgEEhEKCWZhaWxlZF9tcxgMIAEoAxISCgpjYW5jZWxsaW5nGA0gASgIEhAKCGVuZGVkX21zGA4gASgDEhIKCmJsb2Nrc19rZXkYDyABKAgi+AEKD0pvYnNMaXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVzdGF0ZRgDIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDQoFbGltaXQYBCABKA0SDQoFdG9rZW4YBSABKAwSFQoNcGF5bG9hZF9ieXRlcxgGIAEoDRISCgVlcnJvchgHIAEoCUgAiAEBEjEKCHNlbGVjdG9yGAggASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvckIGwLaomgIGEhwKDG5ld2VzdF9maXJzdBgJIAEoCEIGwLaomgIGQggKBl9lcnJvciJAChBKb2JzTGlzdFJlc3BvbnNlEh0KBGpvYnMYASADKAsyDy5hbG1hbmFjLnYxLkpvYhINCgV0b2tlbhgCIAEoDCJVChBKb2JzUmV0cnlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZiITChFKb2JzUmV0cnlSZXNwb25zZSJ8ChBKb2JzQ291bnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEikKCHNlbGVjdG9yGAMgASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvchINCgV0b2tlbhgEIAEoDBIQCghieV9lcnJvchgFIAEoCCJtChFKb2JzQ291bnRSZXNwb25zZRINCgVjb3VudBgBIAEoBBIpCgZlcnJvcnMYAiADKAsyGS5hbG1hbmFjLnYxLkpvYkVycm9yR3JvdXASDQoFdG9rZW4YAyABKAwSDwoHc25vb3plZBgEIAEoBCIwChBKb2JzU3RhdHNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJIqUBChFKb2JzU3RhdHNSZXNwb25zZRIPCgdwZW5kaW5nGAEgASgEEg0KBXJlYWR5GAIgASgEEg8KB3J1bm5pbmcYAyABKAQSDwoHZGVsYXllZBgEIAEoBBIMCgRkZWFkGAUgASgEEhcKD29sZGVzdF9yZWFkeV9tcxgGIAEoAxInCgZwb2xpY3kYByABKAsyFy5hbG1hbmFjLnYxLkdyb3VwUG9saWN5IlgKDUpvYkVycm9yR3JvdXASDwoHcGF0dGVybhgBIAEoCRINCgVjb3VudBgCIAEoBBIPCgdleGFtcGxlGAMgASgJEhYKDmxhc3RfZmFpbGVkX21zGAQgASgDIvcBChFKb2JzQ2hhbmdlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIpCghzZWxlY3RvchgDIAEoCzIXLmFsbWFuYWMudjEuSm9iU2VsZWN0b3ISDQoFdG9rZW4YBCABKAwSJQoGYWN0aW9uGAUgASgOMhUuYWxtYW5hYy52MS5Kb2JBY3Rpb24SDwoHZHJ5X3J1bhgGIAEoCBIMCgRyYXRlGAcgASgNEhUKBWZvcmNlGAggASgIQgbAtqiaAgcSLQoGcmV3aW5kGAkgASgLMhUuYWxtYW5hYy52MS5Kb2JSZXdpbmRCBsC2qJoCCCJpCglKb2JSZXdpbmQSEQoJZnJvbV9zdGVwGAEgASgJEg8KB2Rpc2NhcmQYAiADKAkSEwoLZHJvcF9zaWduYWwYAyABKAgSIwoFZXZlbnQYBCABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIsABChJKb2JzQ2hhbmdlUmVzcG9uc2USDwoHY2hhbmdlZBgBIAEoBBIiCgRsZWZ0GAIgAygLMhQuYWxtYW5hYy52MS5Kb2JzTGVmdBINCgV0b2tlbhgDIAEoDBITCgtzdGFydF90b2tlbhgEIAEoDBISCgpjYW5jZWxsaW5nGAUgASgEEhEKCWRpc2NhcmRlZBgGIAMoCRIqCgZ0aW1lcnMYByADKAsyGi5hbG1hbmFjLnYxLkRpc2NhcmRlZFRpbWVyIkMKDkRpc2NhcmRlZFRpbWVyEgwKBGNhbGwYASABKAkSEwoLZHVyYXRpb25fbXMYAiABKAMSDgoGZW5kX21zGAMgASgDIjgKCEpvYnNMZWZ0Eg4KBnJlYXNvbhgBIAEoCRINCgVjb3VudBgCIAEoBBINCgVjYWxscxgDIAMoCSryAQoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFQoRSk9CX1NUQVRFX1JVTk5JTkcQARIWChJKT0JfU1RBVEVfUkVUUllJTkcQAhISCg5KT0JfU1RBVEVfREVBRBADEhUKEUpPQl9TVEFURV9QRU5ESU5HEAQSEwoPSk9CX1NUQVRFX1JFQURZEAUSFQoRSk9CX1NUQVRFX0JBQ0tPRkYQBhIVChFKT0JfU1RBVEVfU05PT1pFRBAHEhcKE0pPQl9TVEFURV9TVUNDRUVERUQQCBIVChFKT0JfU1RBVEVfRVhQSVJFRBAJKmoKCUpvYkFjdGlvbhIaChZKT0JfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFAoQSk9CX0FDVElPTl9SRVRSWRABEhUKEUpPQl9BQ1RJT05fQ0FOQ0VMEAISFAoQSk9CX0FDVElPTl9QVVJHRRADMuQCCgRKb2JzEkEKBExpc3QSGy5hbG1hbmFjLnYxLkpvYnNMaXN0UmVxdWVzdBocLmFsbWFuYWMudjEuSm9ic0xpc3RSZXNwb25zZRJECgVSZXRyeRIcLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVzcG9uc2USRAoFQ291bnQSHC5hbG1hbmFjLnYxLkpvYnNDb3VudFJlcXVlc3QaHS5hbG1hbmFjLnYxLkpvYnNDb3VudFJlc3BvbnNlEkcKBkNoYW5nZRIdLmFsbWFuYWMudjEuSm9ic0NoYW5nZVJlcXVlc3QaHi5hbG1hbmFjLnYxLkpvYnNDaGFuZ2VSZXNwb25zZRJECgVTdGF0cxIcLmFsbWFuYWMudjEuSm9ic1N0YXRzUmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1N0YXRzUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_policy]);
+  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEimAQKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBARIbCgZudW1iZXIYDCABKARCBsC2qJoCCkgJiAEBEhoKCmJsb2Nrc19rZXkYDSABKAhCBsC2qJoCCkIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb25CCQoHX251bWJlciLCAgoDSm9iEiYKBWV2ZW50GAEgASgLMhcuYWxtYW5hYy52MS5TdG9yZWRFdmVudBIjCgVzdGF0ZRgCIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIQCghmYWlsdXJlcxgEIAEoDRINCgVlcnJvchgFIAEoCRIQCghzaW5jZV9tcxgGIAEoAxITCgtkZWFkbGluZV9tcxgHIAEoAxIOCgZtZW1iZXIYCCABKAkSFwoPbmV4dF9hdHRlbXB0X21zGAkgASgDEg8KB2RpZWRfbXMYCiABKAMSDgoGbnVtYmVyGAsgASgEEhEKCWZhaWxlZF9tcxgMIAEoAxISCgpjYW5jZWxsaW5nGA0gASgIEhAKCGVuZGVkX21zGA4gASgDEhIKCmJsb2Nrc19rZXkYDyABKAgi+AEKD0pvYnNMaXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVzdGF0ZRgDIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDQoFbGltaXQYBCABKA0SDQoFdG9rZW4YBSABKAwSFQoNcGF5bG9hZF9ieXRlcxgGIAEoDRISCgVlcnJvchgHIAEoCUgAiAEBEjEKCHNlbGVjdG9yGAggASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvckIGwLaomgIGEhwKDG5ld2VzdF9maXJzdBgJIAEoCEIGwLaomgIGQggKBl9lcnJvciJAChBKb2JzTGlzdFJlc3BvbnNlEh0KBGpvYnMYASADKAsyDy5hbG1hbmFjLnYxLkpvYhINCgV0b2tlbhgCIAEoDCJVChBKb2JzUmV0cnlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZiITChFKb2JzUmV0cnlSZXNwb25zZSJ8ChBKb2JzQ291bnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEikKCHNlbGVjdG9yGAMgASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvchINCgV0b2tlbhgEIAEoDBIQCghieV9lcnJvchgFIAEoCCJtChFKb2JzQ291bnRSZXNwb25zZRINCgVjb3VudBgBIAEoBBIpCgZlcnJvcnMYAiADKAsyGS5hbG1hbmFjLnYxLkpvYkVycm9yR3JvdXASDQoFdG9rZW4YAyABKAwSDwoHc25vb3plZBgEIAEoBCIwChBKb2JzU3RhdHNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJIqUBChFKb2JzU3RhdHNSZXNwb25zZRIPCgdwZW5kaW5nGAEgASgEEg0KBXJlYWR5GAIgASgEEg8KB3J1bm5pbmcYAyABKAQSDwoHZGVsYXllZBgEIAEoBBIMCgRkZWFkGAUgASgEEhcKD29sZGVzdF9yZWFkeV9tcxgGIAEoAxInCgZwb2xpY3kYByABKAsyFy5hbG1hbmFjLnYxLkdyb3VwUG9saWN5IkoKEUpvYnNMb2NhdGVSZXF1ZXN0EhIKCm1lc3NhZ2VfaWQYASABKAkSDQoFZ3JvdXAYAiABKAkSEgoKZnJvbV90b3BpYxgDIAEoCSJUChJKb2JzTG9jYXRlUmVzcG9uc2USDgoGdG9waWNzGAEgAygJEhIKCm5leHRfdG9waWMYAiABKAkSGgoSdW5hdmFpbGFibGVfdG9waWNzGAMgAygJIlgKDUpvYkVycm9yR3JvdXASDwoHcGF0dGVybhgBIAEoCRINCgVjb3VudBgCIAEoBBIPCgdleGFtcGxlGAMgASgJEhYKDmxhc3RfZmFpbGVkX21zGAQgASgDIvcBChFKb2JzQ2hhbmdlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIpCghzZWxlY3RvchgDIAEoCzIXLmFsbWFuYWMudjEuSm9iU2VsZWN0b3ISDQoFdG9rZW4YBCABKAwSJQoGYWN0aW9uGAUgASgOMhUuYWxtYW5hYy52MS5Kb2JBY3Rpb24SDwoHZHJ5X3J1bhgGIAEoCBIMCgRyYXRlGAcgASgNEhUKBWZvcmNlGAggASgIQgbAtqiaAgcSLQoGcmV3aW5kGAkgASgLMhUuYWxtYW5hYy52MS5Kb2JSZXdpbmRCBsC2qJoCCCJpCglKb2JSZXdpbmQSEQoJZnJvbV9zdGVwGAEgASgJEg8KB2Rpc2NhcmQYAiADKAkSEwoLZHJvcF9zaWduYWwYAyABKAgSIwoFZXZlbnQYBCABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIsABChJKb2JzQ2hhbmdlUmVzcG9uc2USDwoHY2hhbmdlZBgBIAEoBBIiCgRsZWZ0GAIgAygLMhQuYWxtYW5hYy52MS5Kb2JzTGVmdBINCgV0b2tlbhgDIAEoDBITCgtzdGFydF90b2tlbhgEIAEoDBISCgpjYW5jZWxsaW5nGAUgASgEEhEKCWRpc2NhcmRlZBgGIAMoCRIqCgZ0aW1lcnMYByADKAsyGi5hbG1hbmFjLnYxLkRpc2NhcmRlZFRpbWVyIkMKDkRpc2NhcmRlZFRpbWVyEgwKBGNhbGwYASABKAkSEwoLZHVyYXRpb25fbXMYAiABKAMSDgoGZW5kX21zGAMgASgDIjgKCEpvYnNMZWZ0Eg4KBnJlYXNvbhgBIAEoCRINCgVjb3VudBgCIAEoBBINCgVjYWxscxgDIAMoCSryAQoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFQoRSk9CX1NUQVRFX1JVTk5JTkcQARIWChJKT0JfU1RBVEVfUkVUUllJTkcQAhISCg5KT0JfU1RBVEVfREVBRBADEhUKEUpPQl9TVEFURV9QRU5ESU5HEAQSEwoPSk9CX1NUQVRFX1JFQURZEAUSFQoRSk9CX1NUQVRFX0JBQ0tPRkYQBhIVChFKT0JfU1RBVEVfU05PT1pFRBAHEhcKE0pPQl9TVEFURV9TVUNDRUVERUQQCBIVChFKT0JfU1RBVEVfRVhQSVJFRBAJKmoKCUpvYkFjdGlvbhIaChZKT0JfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFAoQSk9CX0FDVElPTl9SRVRSWRABEhUKEUpPQl9BQ1RJT05fQ0FOQ0VMEAISFAoQSk9CX0FDVElPTl9QVVJHRRADMq0DCgRKb2JzEkEKBExpc3QSGy5hbG1hbmFjLnYxLkpvYnNMaXN0UmVxdWVzdBocLmFsbWFuYWMudjEuSm9ic0xpc3RSZXNwb25zZRJECgVSZXRyeRIcLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVzcG9uc2USRAoFQ291bnQSHC5hbG1hbmFjLnYxLkpvYnNDb3VudFJlcXVlc3QaHS5hbG1hbmFjLnYxLkpvYnNDb3VudFJlc3BvbnNlEkcKBkNoYW5nZRIdLmFsbWFuYWMudjEuSm9ic0NoYW5nZVJlcXVlc3QaHi5hbG1hbmFjLnYxLkpvYnNDaGFuZ2VSZXNwb25zZRJECgVTdGF0cxIcLmFsbWFuYWMudjEuSm9ic1N0YXRzUmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1N0YXRzUmVzcG9uc2USRwoGTG9jYXRlEh0uYWxtYW5hYy52MS5Kb2JzTG9jYXRlUmVxdWVzdBoeLmFsbWFuYWMudjEuSm9ic0xvY2F0ZVJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_policy]);
 
 /**
  * JobSelector selects jobs of a group. A job must match every field that is present. A node rejects
@@ -588,6 +588,76 @@ export const JobsStatsResponseSchema: GenMessage<JobsStatsResponse> = /*@__PURE_
   messageDesc(file_almanac_v1_jobs, 9);
 
 /**
+ * JobsLocateRequest asks which topics have a job.
+ *
+ * @generated from message almanac.v1.JobsLocateRequest
+ */
+export type JobsLocateRequest = Message<"almanac.v1.JobsLocateRequest"> & {
+  /**
+   * The job's message ID.
+   *
+   * @generated from field: string message_id = 1;
+   */
+  messageId: string;
+
+  /**
+   * Name of the group. Topics without this group are not searched.
+   *
+   * @generated from field: string group = 2;
+   */
+  group: string;
+
+  /**
+   * The next_topic of the previous response; empty for the first call.
+   *
+   * @generated from field: string from_topic = 3;
+   */
+  fromTopic: string;
+};
+
+/**
+ * Describes the message almanac.v1.JobsLocateRequest.
+ * Use `create(JobsLocateRequestSchema)` to create a new message.
+ */
+export const JobsLocateRequestSchema: GenMessage<JobsLocateRequest> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 10);
+
+/**
+ * JobsLocateResponse is the result for a part of the topics.
+ *
+ * @generated from message almanac.v1.JobsLocateResponse
+ */
+export type JobsLocateResponse = Message<"almanac.v1.JobsLocateResponse"> & {
+  /**
+   * The topics that have such a job, sorted by name. Records.Describe with any_ordering_key returns it.
+   *
+   * @generated from field: repeated string topics = 1;
+   */
+  topics: string[];
+
+  /**
+   * The topic with which to continue; empty if the search is complete.
+   *
+   * @generated from field: string next_topic = 2;
+   */
+  nextTopic: string;
+
+  /**
+   * The topics that could not be searched.
+   *
+   * @generated from field: repeated string unavailable_topics = 3;
+   */
+  unavailableTopics: string[];
+};
+
+/**
+ * Describes the message almanac.v1.JobsLocateResponse.
+ * Use `create(JobsLocateResponseSchema)` to create a new message.
+ */
+export const JobsLocateResponseSchema: GenMessage<JobsLocateResponse> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 11);
+
+/**
  * JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
  *
  * @generated from message almanac.v1.JobErrorGroup
@@ -627,7 +697,7 @@ export type JobErrorGroup = Message<"almanac.v1.JobErrorGroup"> & {
  * Use `create(JobErrorGroupSchema)` to create a new message.
  */
 export const JobErrorGroupSchema: GenMessage<JobErrorGroup> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 10);
+  messageDesc(file_almanac_v1_jobs, 12);
 
 /**
  * JobsChangeRequest asks for a change of many jobs.
@@ -704,7 +774,7 @@ export type JobsChangeRequest = Message<"almanac.v1.JobsChangeRequest"> & {
  * Use `create(JobsChangeRequestSchema)` to create a new message.
  */
 export const JobsChangeRequestSchema: GenMessage<JobsChangeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 11);
+  messageDesc(file_almanac_v1_jobs, 13);
 
 /**
  * JobRewind takes a workflow back to one of its calls. Nothing that the discarded calls did is undone.
@@ -751,7 +821,7 @@ export type JobRewind = Message<"almanac.v1.JobRewind"> & {
  * Use `create(JobRewindSchema)` to create a new message.
  */
 export const JobRewindSchema: GenMessage<JobRewind> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 12);
+  messageDesc(file_almanac_v1_jobs, 14);
 
 /**
  * JobsChangeResponse is the result of one batch.
@@ -816,7 +886,7 @@ export type JobsChangeResponse = Message<"almanac.v1.JobsChangeResponse"> & {
  * Use `create(JobsChangeResponseSchema)` to create a new message.
  */
 export const JobsChangeResponseSchema: GenMessage<JobsChangeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 13);
+  messageDesc(file_almanac_v1_jobs, 15);
 
 /**
  * DiscardedTimer is a sleep, or the timeout of a receive, that a rewind discards.
@@ -852,7 +922,7 @@ export type DiscardedTimer = Message<"almanac.v1.DiscardedTimer"> & {
  * Use `create(DiscardedTimerSchema)` to create a new message.
  */
 export const DiscardedTimerSchema: GenMessage<DiscardedTimer> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 14);
+  messageDesc(file_almanac_v1_jobs, 16);
 
 /**
  * JobsLeft counts the jobs that a change has left alone for one reason.
@@ -896,7 +966,7 @@ export type JobsLeft = Message<"almanac.v1.JobsLeft"> & {
  * Use `create(JobsLeftSchema)` to create a new message.
  */
 export const JobsLeftSchema: GenMessage<JobsLeft> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 15);
+  messageDesc(file_almanac_v1_jobs, 17);
 
 /**
  * JobState is the state of a job.
@@ -1089,6 +1159,17 @@ export const Jobs: GenService<{
     methodKind: "unary";
     input: typeof JobsStatsRequestSchema;
     output: typeof JobsStatsResponseSchema;
+  },
+  /**
+   * Locate searches the topics that the caller may read for jobs with a message ID, under any ordering
+   * key, and also for ended ones. It searches for about a second, in the order of the topics' names.
+   *
+   * @generated from rpc almanac.v1.Jobs.Locate
+   */
+  locate: {
+    methodKind: "unary";
+    input: typeof JobsLocateRequestSchema;
+    output: typeof JobsLocateResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_almanac_v1_jobs, 0);

@@ -15,7 +15,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/schedules.proto.
  */
 export const file_almanac_v1_schedules: GenFile = /*@__PURE__*/
-  fileDesc("ChphbG1hbmFjL3YxL3NjaGVkdWxlcy5wcm90bxIKYWxtYW5hYy52MSKvAQoSU2NoZWR1bGVEZWZpbml0aW9uEgwKBGNyb24YASABKAkSEQoJdGltZV96b25lGAIgASgJEhAKCGV2ZXJ5X21zGAMgASgDEhQKDGNhdGNoX3VwX2FsbBgEIAEoCBIjCgdoZWFkZXJzGAUgAygLMhIuYWxtYW5hYy52MS5IZWFkZXISDwoHcGF5bG9hZBgGIAEoDBIaCgpub19vdmVybGFwGAcgASgIQgbAtqiaAgcifgoIU2NoZWR1bGUSDAoEbmFtZRgBIAEoCRIyCgpkZWZpbml0aW9uGAIgASgLMh4uYWxtYW5hYy52MS5TY2hlZHVsZURlZmluaXRpb24SDgoGcGF1c2VkGAMgASgIEg8KB25leHRfbXMYBCABKAMSDwoHc2tpcHBlZBgFIAEoBCKRAQoTU2NoZWR1bGVzUHV0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRIMCgRuYW1lGAIgASgJEjIKCmRlZmluaXRpb24YAyABKAsyHi5hbG1hbmFjLnYxLlNjaGVkdWxlRGVmaW5pdGlvbhIpCgpyZXF1ZXN0X2lkGAQgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQiYAoUU2NoZWR1bGVzUHV0UmVzcG9uc2USJgoIc2NoZWR1bGUYASABKAsyFC5hbG1hbmFjLnYxLlNjaGVkdWxlEg8KB2NoYW5nZWQYAiABKAgSDwoHY3JlYXRlZBgDIAEoCCIyChNTY2hlZHVsZXNHZXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgwKBG5hbWUYAiABKAkiPgoUU2NoZWR1bGVzR2V0UmVzcG9uc2USJgoIc2NoZWR1bGUYASABKAsyFC5hbG1hbmFjLnYxLlNjaGVkdWxlIkMKFFNjaGVkdWxlc0xpc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWFmdGVyGAIgASgJEg0KBWxpbWl0GAMgASgNIlQKFVNjaGVkdWxlc0xpc3RSZXNwb25zZRInCglzY2hlZHVsZXMYASADKAsyFC5hbG1hbmFjLnYxLlNjaGVkdWxlEhIKCm5leHRfYWZ0ZXIYAiABKAkicwoZU2NoZWR1bGVzU2V0UGF1c2VkUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIMCgRuYW1lGAIgASgJEg4KBnBhdXNlZBgDIAEoCBIpCgpyZXF1ZXN0X2lkGAQgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQiVQoaU2NoZWR1bGVzU2V0UGF1c2VkUmVzcG9uc2USJgoIc2NoZWR1bGUYASABKAsyFC5hbG1hbmFjLnYxLlNjaGVkdWxlEg8KB2NoYW5nZWQYAiABKAgiYAoWU2NoZWR1bGVzRGVsZXRlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIMCgRuYW1lGAIgASgJEikKCnJlcXVlc3RfaWQYAyABKAsyFS5hbG1hbmFjLnYxLlJlcXVlc3RJZCIZChdTY2hlZHVsZXNEZWxldGVSZXNwb25zZTKbAwoJU2NoZWR1bGVzEkgKA1B1dBIfLmFsbWFuYWMudjEuU2NoZWR1bGVzUHV0UmVxdWVzdBogLmFsbWFuYWMudjEuU2NoZWR1bGVzUHV0UmVzcG9uc2USSAoDR2V0Eh8uYWxtYW5hYy52MS5TY2hlZHVsZXNHZXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5TY2hlZHVsZXNHZXRSZXNwb25zZRJLCgRMaXN0EiAuYWxtYW5hYy52MS5TY2hlZHVsZXNMaXN0UmVxdWVzdBohLmFsbWFuYWMudjEuU2NoZWR1bGVzTGlzdFJlc3BvbnNlEloKCVNldFBhdXNlZBIlLmFsbWFuYWMudjEuU2NoZWR1bGVzU2V0UGF1c2VkUmVxdWVzdBomLmFsbWFuYWMudjEuU2NoZWR1bGVzU2V0UGF1c2VkUmVzcG9uc2USUQoGRGVsZXRlEiIuYWxtYW5hYy52MS5TY2hlZHVsZXNEZWxldGVSZXF1ZXN0GiMuYWxtYW5hYy52MS5TY2hlZHVsZXNEZWxldGVSZXNwb25zZUI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z", [file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
+  fileDesc("ChphbG1hbmFjL3YxL3NjaGVkdWxlcy5wcm90bxIKYWxtYW5hYy52MSKvAQoSU2NoZWR1bGVEZWZpbml0aW9uEgwKBGNyb24YASABKAkSEQoJdGltZV96b25lGAIgASgJEhAKCGV2ZXJ5X21zGAMgASgDEhQKDGNhdGNoX3VwX2FsbBgEIAEoCBIjCgdoZWFkZXJzGAUgAygLMhIuYWxtYW5hYy52MS5IZWFkZXISDwoHcGF5bG9hZBgGIAEoDBIaCgpub19vdmVybGFwGAcgASgIQgbAtqiaAgciqQEKCFNjaGVkdWxlEgwKBG5hbWUYASABKAkSMgoKZGVmaW5pdGlvbhgCIAEoCzIeLmFsbWFuYWMudjEuU2NoZWR1bGVEZWZpbml0aW9uEg4KBnBhdXNlZBgDIAEoCBIPCgduZXh0X21zGAQgASgDEg8KB3NraXBwZWQYBSABKAQSKQoIdXBjb21pbmcYBiADKAsyFy5hbG1hbmFjLnYxLlNjaGVkdWxlUnVuIjkKC1NjaGVkdWxlUnVuEg4KBmR1ZV9tcxgBIAEoAxIaChJ1dGNfb2Zmc2V0X3NlY29uZHMYAiABKAUikQEKE1NjaGVkdWxlc1B1dFJlcXVlc3QSDQoFdG9waWMYASABKAkSDAoEbmFtZRgCIAEoCRIyCgpkZWZpbml0aW9uGAMgASgLMh4uYWxtYW5hYy52MS5TY2hlZHVsZURlZmluaXRpb24SKQoKcmVxdWVzdF9pZBgEIAEoCzIVLmFsbWFuYWMudjEuUmVxdWVzdElkImAKFFNjaGVkdWxlc1B1dFJlc3BvbnNlEiYKCHNjaGVkdWxlGAEgASgLMhQuYWxtYW5hYy52MS5TY2hlZHVsZRIPCgdjaGFuZ2VkGAIgASgIEg8KB2NyZWF0ZWQYAyABKAgiMgoTU2NoZWR1bGVzR2V0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRIMCgRuYW1lGAIgASgJIj4KFFNjaGVkdWxlc0dldFJlc3BvbnNlEiYKCHNjaGVkdWxlGAEgASgLMhQuYWxtYW5hYy52MS5TY2hlZHVsZSJDChRTY2hlZHVsZXNMaXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVhZnRlchgCIAEoCRINCgVsaW1pdBgDIAEoDSJUChVTY2hlZHVsZXNMaXN0UmVzcG9uc2USJwoJc2NoZWR1bGVzGAEgAygLMhQuYWxtYW5hYy52MS5TY2hlZHVsZRISCgpuZXh0X2FmdGVyGAIgASgJIl0KF1NjaGVkdWxlc0xpc3RBbGxSZXF1ZXN0EhAKCGNvbnRhaW5zGAEgASgJEhIKCmZyb21fdG9waWMYAiABKAkSDQoFYWZ0ZXIYAyABKAkSDQoFbGltaXQYBCABKA0ijAEKGFNjaGVkdWxlc0xpc3RBbGxSZXNwb25zZRIsCglzY2hlZHVsZXMYASADKAsyGS5hbG1hbmFjLnYxLlRvcGljU2NoZWR1bGUSEgoKbmV4dF90b3BpYxgCIAEoCRISCgpuZXh0X2FmdGVyGAMgASgJEhoKEnVuYXZhaWxhYmxlX3RvcGljcxgEIAMoCSJGCg1Ub3BpY1NjaGVkdWxlEg0KBXRvcGljGAEgASgJEiYKCHNjaGVkdWxlGAIgASgLMhQuYWxtYW5hYy52MS5TY2hlZHVsZSJzChlTY2hlZHVsZXNTZXRQYXVzZWRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgwKBG5hbWUYAiABKAkSDgoGcGF1c2VkGAMgASgIEikKCnJlcXVlc3RfaWQYBCABKAsyFS5hbG1hbmFjLnYxLlJlcXVlc3RJZCJVChpTY2hlZHVsZXNTZXRQYXVzZWRSZXNwb25zZRImCghzY2hlZHVsZRgBIAEoCzIULmFsbWFuYWMudjEuU2NoZWR1bGUSDwoHY2hhbmdlZBgCIAEoCCJgChZTY2hlZHVsZXNEZWxldGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgwKBG5hbWUYAiABKAkSKQoKcmVxdWVzdF9pZBgDIAEoCzIVLmFsbWFuYWMudjEuUmVxdWVzdElkIhkKF1NjaGVkdWxlc0RlbGV0ZVJlc3BvbnNlMvEDCglTY2hlZHVsZXMSSAoDUHV0Eh8uYWxtYW5hYy52MS5TY2hlZHVsZXNQdXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5TY2hlZHVsZXNQdXRSZXNwb25zZRJICgNHZXQSHy5hbG1hbmFjLnYxLlNjaGVkdWxlc0dldFJlcXVlc3QaIC5hbG1hbmFjLnYxLlNjaGVkdWxlc0dldFJlc3BvbnNlEksKBExpc3QSIC5hbG1hbmFjLnYxLlNjaGVkdWxlc0xpc3RSZXF1ZXN0GiEuYWxtYW5hYy52MS5TY2hlZHVsZXNMaXN0UmVzcG9uc2USVAoHTGlzdEFsbBIjLmFsbWFuYWMudjEuU2NoZWR1bGVzTGlzdEFsbFJlcXVlc3QaJC5hbG1hbmFjLnYxLlNjaGVkdWxlc0xpc3RBbGxSZXNwb25zZRJaCglTZXRQYXVzZWQSJS5hbG1hbmFjLnYxLlNjaGVkdWxlc1NldFBhdXNlZFJlcXVlc3QaJi5hbG1hbmFjLnYxLlNjaGVkdWxlc1NldFBhdXNlZFJlc3BvbnNlElEKBkRlbGV0ZRIiLmFsbWFuYWMudjEuU2NoZWR1bGVzRGVsZXRlUmVxdWVzdBojLmFsbWFuYWMudjEuU2NoZWR1bGVzRGVsZXRlUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
 
 /**
  * ScheduleDefinition specifies when a schedule runs and what it publishes. Exactly one of cron and
@@ -124,6 +124,13 @@ export type Schedule = Message<"almanac.v1.Schedule"> & {
    * @generated from field: uint64 skipped = 5;
    */
   skipped: bigint;
+
+  /**
+   * Up to five runs, starting with that of next_ms. Only Get, List and ListAll return them.
+   *
+   * @generated from field: repeated almanac.v1.ScheduleRun upcoming = 6;
+   */
+  upcoming: ScheduleRun[];
 };
 
 /**
@@ -132,6 +139,34 @@ export type Schedule = Message<"almanac.v1.Schedule"> & {
  */
 export const ScheduleSchema: GenMessage<Schedule> = /*@__PURE__*/
   messageDesc(file_almanac_v1_schedules, 1);
+
+/**
+ * ScheduleRun is a future run of a schedule.
+ *
+ * @generated from message almanac.v1.ScheduleRun
+ */
+export type ScheduleRun = Message<"almanac.v1.ScheduleRun"> & {
+  /**
+   * When the run is due, in milliseconds since 1970.
+   *
+   * @generated from field: int64 due_ms = 1;
+   */
+  dueMs: bigint;
+
+  /**
+   * By how many seconds the schedule's time zone is ahead of UTC at that time.
+   *
+   * @generated from field: int32 utc_offset_seconds = 2;
+   */
+  utcOffsetSeconds: number;
+};
+
+/**
+ * Describes the message almanac.v1.ScheduleRun.
+ * Use `create(ScheduleRunSchema)` to create a new message.
+ */
+export const ScheduleRunSchema: GenMessage<ScheduleRun> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_schedules, 2);
 
 /**
  * SchedulesPutRequest creates a schedule or replaces its definition.
@@ -173,7 +208,7 @@ export type SchedulesPutRequest = Message<"almanac.v1.SchedulesPutRequest"> & {
  * Use `create(SchedulesPutRequestSchema)` to create a new message.
  */
 export const SchedulesPutRequestSchema: GenMessage<SchedulesPutRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 2);
+  messageDesc(file_almanac_v1_schedules, 3);
 
 /**
  * SchedulesPutResponse is the response to SchedulesPutRequest.
@@ -208,7 +243,7 @@ export type SchedulesPutResponse = Message<"almanac.v1.SchedulesPutResponse"> & 
  * Use `create(SchedulesPutResponseSchema)` to create a new message.
  */
 export const SchedulesPutResponseSchema: GenMessage<SchedulesPutResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 3);
+  messageDesc(file_almanac_v1_schedules, 4);
 
 /**
  * SchedulesGetRequest selects a schedule.
@@ -236,7 +271,7 @@ export type SchedulesGetRequest = Message<"almanac.v1.SchedulesGetRequest"> & {
  * Use `create(SchedulesGetRequestSchema)` to create a new message.
  */
 export const SchedulesGetRequestSchema: GenMessage<SchedulesGetRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 4);
+  messageDesc(file_almanac_v1_schedules, 5);
 
 /**
  * SchedulesGetResponse is the response to SchedulesGetRequest.
@@ -257,7 +292,7 @@ export type SchedulesGetResponse = Message<"almanac.v1.SchedulesGetResponse"> & 
  * Use `create(SchedulesGetResponseSchema)` to create a new message.
  */
 export const SchedulesGetResponseSchema: GenMessage<SchedulesGetResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 5);
+  messageDesc(file_almanac_v1_schedules, 6);
 
 /**
  * SchedulesListRequest asks for one page of a topic's schedules.
@@ -293,7 +328,7 @@ export type SchedulesListRequest = Message<"almanac.v1.SchedulesListRequest"> & 
  * Use `create(SchedulesListRequestSchema)` to create a new message.
  */
 export const SchedulesListRequestSchema: GenMessage<SchedulesListRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 6);
+  messageDesc(file_almanac_v1_schedules, 7);
 
 /**
  * SchedulesListResponse is the response to SchedulesListRequest.
@@ -321,7 +356,119 @@ export type SchedulesListResponse = Message<"almanac.v1.SchedulesListResponse"> 
  * Use `create(SchedulesListResponseSchema)` to create a new message.
  */
 export const SchedulesListResponseSchema: GenMessage<SchedulesListResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 7);
+  messageDesc(file_almanac_v1_schedules, 8);
+
+/**
+ * SchedulesListAllRequest asks for one page of the schedules of all topics.
+ *
+ * @generated from message almanac.v1.SchedulesListAllRequest
+ */
+export type SchedulesListAllRequest = Message<"almanac.v1.SchedulesListAllRequest"> & {
+  /**
+   * Return only schedules whose name or topic contains this text, in any case.
+   *
+   * @generated from field: string contains = 1;
+   */
+  contains: string;
+
+  /**
+   * The topic at which the page starts. Pass next_topic from the previous response.
+   *
+   * @generated from field: string from_topic = 2;
+   */
+  fromTopic: string;
+
+  /**
+   * In that topic, return only names after this one. Pass next_after from the previous response.
+   *
+   * @generated from field: string after = 3;
+   */
+  after: string;
+
+  /**
+   * Maximum number of schedules to return. The default and the maximum are 1,000.
+   *
+   * @generated from field: uint32 limit = 4;
+   */
+  limit: number;
+};
+
+/**
+ * Describes the message almanac.v1.SchedulesListAllRequest.
+ * Use `create(SchedulesListAllRequestSchema)` to create a new message.
+ */
+export const SchedulesListAllRequestSchema: GenMessage<SchedulesListAllRequest> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_schedules, 9);
+
+/**
+ * SchedulesListAllResponse is the response to SchedulesListAllRequest.
+ *
+ * @generated from message almanac.v1.SchedulesListAllResponse
+ */
+export type SchedulesListAllResponse = Message<"almanac.v1.SchedulesListAllResponse"> & {
+  /**
+   * The schedules.
+   *
+   * @generated from field: repeated almanac.v1.TopicSchedule schedules = 1;
+   */
+  schedules: TopicSchedule[];
+
+  /**
+   * The value of `from_topic` for the next page; empty if this is the last page.
+   *
+   * @generated from field: string next_topic = 2;
+   */
+  nextTopic: string;
+
+  /**
+   * The value of `after` for the next page.
+   *
+   * @generated from field: string next_after = 3;
+   */
+  nextAfter: string;
+
+  /**
+   * The topics whose schedules may be missing from this page, because they could not be read.
+   *
+   * @generated from field: repeated string unavailable_topics = 4;
+   */
+  unavailableTopics: string[];
+};
+
+/**
+ * Describes the message almanac.v1.SchedulesListAllResponse.
+ * Use `create(SchedulesListAllResponseSchema)` to create a new message.
+ */
+export const SchedulesListAllResponseSchema: GenMessage<SchedulesListAllResponse> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_schedules, 10);
+
+/**
+ * TopicSchedule is a schedule together with its topic.
+ *
+ * @generated from message almanac.v1.TopicSchedule
+ */
+export type TopicSchedule = Message<"almanac.v1.TopicSchedule"> & {
+  /**
+   * Name of the topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * The schedule.
+   *
+   * @generated from field: almanac.v1.Schedule schedule = 2;
+   */
+  schedule?: Schedule | undefined;
+};
+
+/**
+ * Describes the message almanac.v1.TopicSchedule.
+ * Use `create(TopicScheduleSchema)` to create a new message.
+ */
+export const TopicScheduleSchema: GenMessage<TopicSchedule> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_schedules, 11);
 
 /**
  * SchedulesSetPausedRequest pauses or resumes a schedule.
@@ -363,7 +510,7 @@ export type SchedulesSetPausedRequest = Message<"almanac.v1.SchedulesSetPausedRe
  * Use `create(SchedulesSetPausedRequestSchema)` to create a new message.
  */
 export const SchedulesSetPausedRequestSchema: GenMessage<SchedulesSetPausedRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 8);
+  messageDesc(file_almanac_v1_schedules, 12);
 
 /**
  * SchedulesSetPausedResponse is the response to SchedulesSetPausedRequest.
@@ -391,7 +538,7 @@ export type SchedulesSetPausedResponse = Message<"almanac.v1.SchedulesSetPausedR
  * Use `create(SchedulesSetPausedResponseSchema)` to create a new message.
  */
 export const SchedulesSetPausedResponseSchema: GenMessage<SchedulesSetPausedResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 9);
+  messageDesc(file_almanac_v1_schedules, 13);
 
 /**
  * SchedulesDeleteRequest deletes a schedule.
@@ -426,7 +573,7 @@ export type SchedulesDeleteRequest = Message<"almanac.v1.SchedulesDeleteRequest"
  * Use `create(SchedulesDeleteRequestSchema)` to create a new message.
  */
 export const SchedulesDeleteRequestSchema: GenMessage<SchedulesDeleteRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 10);
+  messageDesc(file_almanac_v1_schedules, 14);
 
 /**
  * SchedulesDeleteResponse is the response to SchedulesDeleteRequest.
@@ -441,7 +588,7 @@ export type SchedulesDeleteResponse = Message<"almanac.v1.SchedulesDeleteRespons
  * Use `create(SchedulesDeleteResponseSchema)` to create a new message.
  */
 export const SchedulesDeleteResponseSchema: GenMessage<SchedulesDeleteResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_schedules, 11);
+  messageDesc(file_almanac_v1_schedules, 15);
 
 /**
  * Schedules manages recurring schedules. A schedule publishes exactly one event to its topic for each
@@ -484,6 +631,17 @@ export const Schedules: GenService<{
     methodKind: "unary";
     input: typeof SchedulesListRequestSchema;
     output: typeof SchedulesListResponseSchema;
+  },
+  /**
+   * ListAll returns one page of the schedules of all topics that the caller may read, sorted by topic
+   * and name. A page ends after about a second, so it can be empty although more follows.
+   *
+   * @generated from rpc almanac.v1.Schedules.ListAll
+   */
+  listAll: {
+    methodKind: "unary";
+    input: typeof SchedulesListAllRequestSchema;
+    output: typeof SchedulesListAllResponseSchema;
   },
   /**
    * SetPaused pauses or resumes a schedule. Runs whose time passes during a pause are never published.
