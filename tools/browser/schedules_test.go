@@ -28,6 +28,9 @@ func TestDashboardShowsSchedulesAndPushTarget(t *testing.T) {
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	w.schedules(api, "reports")
 	w.pushTarget(api, "reports")
+	w.allSchedules(api)
+	w.searchBox(api)
+	w.restrictedSearch(c)
 	w.checkNoBrowserErrors()
 }
 
@@ -82,7 +85,7 @@ func (w *window) schedules(api *client.Client, topic string) {
 	w.shows(`#schedules [data-id="cleanup"]`, "every 90 min")
 	w.shows(`#schedules [data-id="cleanup"]`, "Paused")
 	w.shows(`#schedules [data-id="tenant-00"]`, yearly.Next.UTC().Format("Mon 2 Jan"))
-	w.shows(`#schedules [data-id="tenant-00"]`, "03:00:00")
+	w.shows(`#schedules [data-id="tenant-00"]`, "03:00 UTC")
 	w.until(`document.querySelectorAll("#schedules tbody tr").length === 20`)
 	w.until(`document.querySelectorAll("main img, main script").length === 0`)
 	w.pictures("schedules")

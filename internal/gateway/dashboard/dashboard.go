@@ -45,6 +45,8 @@ func New() http.Handler {
 	mux.HandleFunc("GET /ui/topics", page("topics"))
 	mux.HandleFunc("GET /ui/topic", page("topic"))
 	mux.HandleFunc("GET /ui/group", page("group"))
+	mux.HandleFunc("GET /ui/schedules", page("allschedules"))
+	mux.HandleFunc("GET /ui/search", page("find"))
 	mux.HandleFunc("GET /ui/keys", page("keys"))
 	mux.HandleFunc("GET /ui/nodes", page("nodes"))
 	mux.HandleFunc("GET /ui/{file}", file)

@@ -1,9 +1,8 @@
 // Client for the almanac.v1 API over HTTP, and the polling loop that all pages use. The dashboard
 // calls the same public API as any other program; see docs/developing/http-api.md.
-import { groupURL, queueGroup } from './links.js';
 import { login } from './login.js';
 import { wantsOverview } from './permissions.js';
-import { $, pageURL, formatClock, el, render, now, setNow, sentence } from './words.js';
+import { $, formatClock, el, render, now, setNow, sentence } from './words.js';
 
 // Failure is an error to show to the user: a node returned an error or did not respond, or the
 // user's input is invalid. Its message describes the problem, followed by the remedy if there is
@@ -159,13 +158,3 @@ export const requireFound = work => async () => {
   $('#found').hidden = $('#changes').hidden = !!missing;
   if (missing) render($('#about'), missing.message);
 };
-
-// The search box opens the queue or topic with the given name. If there is none, it opens the key
-// with that name in the default keyspace.
-$('form.jump').addEventListener('submit', async e => {
-  e.preventDefault();
-  const name = $('#jump').value.trim(), found = await call('Events/DescribeTopic', { name }).catch(f => !['not_found', 'invalid_argument'].includes(f.reason));
-  const isQueue = found && await call('Groups/Describe', { topic: name, group: queueGroup }).catch(() => false);
-  if (isQueue) location.href = groupURL(name, queueGroup);
-  else location.href = found ? pageURL('/ui/topic', { name }) : pageURL('/ui/keys', { key: name });
-});

@@ -18,6 +18,13 @@ export function parseKey(text) {
   return hex ? atob(Uint8Array.fromHex(hex.replaceAll(' ', '')).toBase64()) : keyOfText(text);
 }
 
+// prefixEnd returns the smallest key that sorts after all keys with the given prefix, or an empty
+// string if there is no such key.
+export function prefixEnd(prefix) {
+  const full = prefix.replace(/\xff+$/, '');
+  return full && full.slice(0, -1) + String.fromCharCode(full.charCodeAt(full.length - 1) + 1);
+}
+
 // A URL has the bytes of a key in percent-encoding, so a key can be typed into it. URLSearchParams
 // would lose the bytes that are not UTF-8.
 const encode = key => key.replace(/[^\w./:~-]/g, c => '%' + c.charCodeAt(0).toString(16).padStart(2, '0').toUpperCase());

@@ -3,7 +3,7 @@
 import { call, poll, overview } from './api.js';
 import { diffView, valueView } from './diff.js';
 import { createKey, deleteKey, editKey } from './keyedit.js';
-import { keyInput, keyParameter, keysURL, keyText, parseKey } from './keynames.js';
+import { keyInput, keyParameter, keysURL, keyText, parseKey, prefixEnd } from './keynames.js';
 import { listKeyspaces } from './pages.js';
 import { mayOnKey } from './permissions.js';
 import { $, clip, el, svg, render, plural, formatBytes, formatTimestamp, parseJSON, parseTime, printable, now, toText } from './words.js';
@@ -58,13 +58,6 @@ $('#open').addEventListener('submit', e => { // changing only the time keeps the
 const timeOf = revision => formatTimestamp(Number(BigInt(revision) >> logicalBits));
 
 // ---- The list of keys ------------------------------------------------------------------------------------------------
-
-// prefixEnd returns the smallest key that sorts after all keys with the given prefix, or an empty
-// string if there is no such key.
-function prefixEnd(prefix) {
-  const full = prefix.replace(/\xff+$/, '');
-  return full && full.slice(0, -1) + String.fromCharCode(full.charCodeAt(full.length - 1) + 1);
-}
 
 // entries returns one page of the keys and subfolders with the prefix, starting at the key from. It
 // seeks past the contents of each subfolder, so their size does not matter, and it makes at most 10

@@ -1,6 +1,6 @@
 // Pagination for lists that the server returns one page at a time.
 import { call } from './api.js';
-import { el, render } from './words.js';
+import { el, render, plural, printable } from './words.js';
 
 // pageSize is the number of rows on a page.
 export const pageSize = 200;
@@ -32,6 +32,26 @@ export function pager(container, onChange, starts = []) {
 // splitPage returns the rows of a page and the cursor of the next page, if there is one. The caller
 // requests limit + 1 rows, so an extra row means that there is a next page.
 export const splitPage = (list, cursorOf, limit = pageSize) => [list.slice(0, limit), list.length > limit ? cursorOf(list[limit - 1]) : undefined];
+
+// walkTopics repeats a call that reads all topics in order, until it has more than `limit` items of the
+// list in `field`, or has reached the end. It also returns the topics that were unavailable.
+export async function walkTopics(method, request, field, limit) {
+  const items = [], unavailable = [];
+  for (let from = {}; ;) {
+    const page = await call(method, { ...request, ...from });
+    items.push(...page[field] ?? []);
+    unavailable.push(...page.unavailableTopics ?? []);
+    if (items.length > limit || !page.nextTopic) return { items, unavailable };
+    from = { fromTopic: page.nextTopic, after: page.nextAfter };
+  }
+}
+
+// describeUnavailable names the first few of some topics that could not be read, or returns ''.
+export function describeUnavailable(topics, noun = 'topic') {
+  if (!topics.length) return '';
+  const names = topics.slice(0, 5).map(printable).join(', ') + (topics.length > 5 ? ', …' : '');
+  return `${plural(topics.length, noun)} could not be read: ${names}.`;
+}
 
 // listKeyspaces fills a select element with the first page of keyspaces and the chosen keyspace.
 // Until the list has loaded, the element keeps the options from the page's HTML.

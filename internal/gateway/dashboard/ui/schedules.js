@@ -1,8 +1,9 @@
-// The list of recurring schedules on a topic's page.
+// The rows of recurring schedules, and their list on a topic's page. The node computes all runs.
 import { call, poll, Failure } from './api.js';
 import { pager } from './pages.js';
 import {
-  $, el, render, int, formatClock, formatDate, formatDuration, year, printable, now, SECOND, MINUTE, HOUR, DAY,
+  $, el, render, int, formatClock, formatDate, formatDuration, formatUTC, year, printable, now, topicLink,
+  SECOND, MINUTE, HOUR, DAY,
 } from './words.js';
 
 const schedulesPerPage = 20;
@@ -15,23 +16,38 @@ function formatEvery(ms) {
   return `every ${int(ms / size)} ${unit}`;
 }
 
-function nextRunCell({ paused, nextMs = 0 }) {
-  const next = +nextMs;
-  if (paused) return el('td', { class: 'late' }, 'Paused');
-  if (!next) return el('td', { class: 'quiet' }, 'No further runs');
-  const date = formatDate(next) + (year(next) === year(now()) ? '' : ' ' + year(next));
-  return el('td', {}, `${date} ${formatClock(next, true)}`,
-    el('span', { class: 'quiet wide' }, next > now() ? ` (in ${formatDuration(next - now())})` : ' (due)'));
+function formatOffset(seconds) {
+  const [, hours, minutes] = formatClock(Math.abs(seconds) * SECOND).match(/0?(\d+)(:\d+)/);
+  return seconds ? `UTC${seconds < 0 ? '−' : '+'}${hours}${minutes === ':00' ? '' : minutes}` : 'UTC';
 }
 
-function scheduleRow(s) {
+// runTime shows a run in its schedule's zone. It names the offset unless the previous run has the same.
+function runTime({ dueMs, utcOffsetSeconds: offset = 0 }, previous) {
+  const local = +dueMs + offset * SECOND;
+  const date = formatDate(local) + (year(local) === year(now()) ? '' : ' ' + year(local));
+  const zone = previous && (previous.utcOffsetSeconds ?? 0) === offset ? '' : ' ' + formatOffset(offset);
+  return el('time', { datetime: new Date(+dueMs).toISOString(), title: formatUTC(dueMs) },
+    `${date} ${formatClock(local, local % MINUTE !== 0)}${zone}`);
+}
+
+function runsCell({ paused, upcoming = [] }) {
+  if (paused) return el('td', { class: 'late' }, 'Paused');
+  if (!upcoming.length) return el('td', { class: 'quiet' }, 'No further runs');
+  const [next, ...later] = upcoming, waitMs = next.dueMs - now();
+  return el('td', { class: 'runs' },
+    el('p', {}, runTime(next), el('span', { class: 'quiet wide' }, waitMs > 0 ? ` (in ${formatDuration(waitMs)})` : ' (due)')),
+    el('p', { class: 'later quiet' }, ...later.map((run, i) => runTime(run, upcoming[i]))));
+}
+
+// scheduleRow takes the name of the topic unless the whole table is about one topic.
+export function scheduleRow(s, topic) {
   const { cron, timeZone, everyMs, noOverlap } = s.definition, skipped = +(s.skipped ?? 0);
   const missedRuns = skipped > 0 && !noOverlap; // With noOverlap, skipping is intended.
-  return el('tr', { 'data-id': s.name },
-    el('td', { class: 'name', title: s.name }, el('bdi', {}, printable(s.name))),
-    el('td', { class: 'mono' }, cron ? el('bdi', {}, printable(cron)) : formatEvery(+everyMs)),
-    el('td', { class: 'wide' + (cron ? '' : ' quiet') }, cron ? printable(timeZone || 'UTC') : '–'),
-    nextRunCell(s),
+  return el('tr', { 'data-id': topic ? `${topic}/${s.name}` : s.name },
+    el('td', {}, el('bdi', {}, printable(s.name)), topic ? el('p', { class: 'quiet' }, topicLink(topic)) : ''),
+    el('td', {}, el('p', { class: 'mono' }, cron ? el('bdi', {}, printable(cron)) : formatEvery(+everyMs)),
+      cron ? el('p', { class: 'quiet' }, printable(timeZone || 'UTC')) : ''),
+    runsCell(s),
     el('td', { class: 'n wide' + (missedRuns ? ' late' : ' quiet') }, int(skipped)));
 }
 
@@ -58,7 +74,7 @@ export function listSchedules(topic) {
     section.hidden = !schedules.length && !nextAfter && !after;
     pages.show(nextAfter);
     render(note, 'recurring schedules that publish events to this topic');
-    render($('tbody', section), ...schedules.length ? schedules.map(scheduleRow)
-      : [el('tr', {}, el('td', { colspan: 5, class: 'quiet' }, 'There are no further schedules.'))]);
+    render($('tbody', section), ...schedules.length ? schedules.map(s => scheduleRow(s))
+      : [el('tr', {}, el('td', { colspan: 4, class: 'quiet' }, 'There are no further schedules.'))]);
   });
 }
