@@ -84,18 +84,12 @@ func (d *Dispatcher) AddExecutions(nowMS int64, b *timeline.SettleBatch) (added 
 	return added
 }
 
-// AddExecution sets the Execution of a write that ends its delivery, and reports whether it did.
-func (d *Dispatcher) AddExecution(w *timeline.RecordWrite) (added bool) {
-	if !w.EndsDelivery() {
-		return false
+// AddExecution sets the Execution of a write that ends its delivery.
+func (d *Dispatcher) AddExecution(w *timeline.RecordWrite) {
+	if w.EndsDelivery() {
+		l := d.partitionFor(w.Partition, w.Group)
+		w.Execution = l.executionOf(answer{w.Event.Position, w.Generation, w.Attempt, w.Member})
 	}
-	l := d.partitionFor(w.Partition, w.Group)
-	execution := l.executionOf(answer{w.Event.Position, w.Generation, w.Attempt, w.Member})
-	if execution == (timeline.Execution{}) {
-		return false
-	}
-	w.Execution = execution
-	return true
 }
 
 // RecordRetry queues the assignment of a retried delivery that a transaction is about to ack, and

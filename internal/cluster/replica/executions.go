@@ -17,24 +17,21 @@ func (l *leaderState) addExecutions(now clock.Mono, kind command.Kind, p *Propos
 	if err != nil {
 		return
 	}
-	changed := false
 	switch body := c.Body.(type) {
 	case *timeline.Settle:
 		nowMS := l.knownOracleTime(now)
+		changed := false
 		for i := range body.Batches {
 			added := l.events.AddExecutions(nowMS, &body.Batches[i])
 			changed = changed || added
 		}
-	case *timeline.WriteRecords:
-		for i := range body.Writes {
-			added := l.events.AddExecution(&body.Writes[i])
-			changed = changed || added
+		if changed {
+			p.Envelope = encodeInternal(c.Header, body)
 		}
+	case *timeline.WriteRecords:
+		p.Envelope = command.AddExecutions(p.Envelope, body, l.events.AddExecution)
 	case *twophase.Prewrite:
 		l.recordRetries(now, body.Items)
-	}
-	if changed {
-		p.Envelope = encodeInternal(c.Header, c.Body)
 	}
 }
 

@@ -58,6 +58,22 @@ func appendWriteExecutions(b []byte, writes []timeline.RecordWrite) []byte {
 	return b
 }
 
+// AddExecutions returns the envelope of some writes with the executions that `add` sets. It appends
+// them, because encoding each finish again would cost more than storing its attempt.
+func AddExecutions(env []byte, c *timeline.WriteRecords, add func(*timeline.RecordWrite)) []byte {
+	if writesHaveExecutions(c.Writes) { // The leader has held the proposal, and sees it again.
+		return env
+	}
+	for i := range c.Writes {
+		add(&c.Writes[i])
+	}
+	if !writesHaveExecutions(c.Writes) {
+		return env
+	}
+	const typicalBytes = 32
+	return appendWriteExecutions(slices.Grow(slices.Clip(env), typicalBytes*len(c.Writes)), c.Writes)
+}
+
 func readWriteExecutions(d *codec.Reader, writes []timeline.RecordWrite) {
 	for i := range writes {
 		timeline.ReadExecution(d, &writes[i].Execution)
