@@ -185,7 +185,7 @@ func TestEventListCompletesStates(t *testing.T) {
 	s := newFakeShell(t)
 	s.want(s.ok("__complete", "event", "list", "t", "--state", ""), "pending\ndue\nall\n:4\n")
 	s.want(s.ok("__complete", "event", "list", "t", "--group", "g", "--state", ""),
-		"backoff\ndead\npending\nready\nretrying\nrunning\nsnoozed\nsucceeded\n:4\n")
+		"backoff\ndead\nexpired\npending\nready\nretrying\nrunning\nsnoozed\nsucceeded\n:4\n")
 }
 
 func TestJobCommandsRejectInvalidFlags(t *testing.T) {

@@ -139,7 +139,7 @@ func readUnfinishedPage(d *codec.Reader) *timeline.UnfinishedPage {
 
 func appendRecordQuery(b []byte, q *timeline.RecordQuery) []byte {
 	b = codec.AppendNumbers(b, uint64(q.Group), uint64(q.NowMS))
-	b = append(appendInts(b, q.Bytes), flags(q.Entries, q.OnlyEnded, q.CountSignals, q.Attempts))
+	b = append(appendInts(b, q.Bytes), flags(q.Entries, q.OnlyEnded, q.CountSignals, q.Attempts, q.Lapses))
 	return appendJobRefs(b, q.Jobs)
 }
 
@@ -151,7 +151,7 @@ func appendJobRefs(b []byte, jobs []timeline.JobRef) []byte {
 
 func readRecordQuery(d *codec.Reader) *timeline.RecordQuery {
 	q := &timeline.RecordQuery{Group: base.GroupID(d.Uvarint()), NowMS: int64(d.Uvarint()), Bytes: int(d.Varint())}
-	readFlags(d, &q.Entries, &q.OnlyEnded, &q.CountSignals, &q.Attempts)
+	readFlags(d, &q.Entries, &q.OnlyEnded, &q.CountSignals, &q.Attempts, &q.Lapses)
 	q.Jobs = readJobRefs(d)
 	return q
 }

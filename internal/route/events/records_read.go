@@ -311,6 +311,7 @@ func (x *recordsRead) readRequest(jobs []*queriedJob, bytes int) *wire.EventRead
 		Group: x.group, Entries: x.query.Entries, OnlyEnded: x.query.OnlyEnded, Bytes: bytes,
 		Jobs: make([]timeline.JobRef, len(jobs)), NowMS: x.gateway.store.Timestamps().OracleTime(),
 		CountSignals: x.query.CountSignals, Attempts: x.attempts,
+		Lapses: x.gateway.store.Level() >= timeline.JobHeadersLevel,
 	}
 	for i, j := range jobs {
 		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].local()}

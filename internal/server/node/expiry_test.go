@@ -100,7 +100,7 @@ func (p *polled) awaitDue(e client.Published) {
 	})
 }
 
-func TestJobExpiresInsteadOfALateRetryUnlessItHasAStep(t *testing.T) {
+func TestJobEndsInsteadOfALateRetryUnlessItHasAStep(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
 	start := func(id string) *almanacv1.Delivery {
@@ -109,7 +109,16 @@ func TestJobExpiresInsteadOfALateRetryUnlessItHasAStep(t *testing.T) {
 	}
 	p.settle(nackOf(start("plain").Id, "failed", 1))
 	p.settle(nackOf(p.receiveOnly("plain").Id, "failed", 2*hourMS))
-	p.wantExpired("plain", nil)
+	r, err := p.records().Describe(p.ctx,
+		&almanacv1.RecordsDescribeRequest{Topic: "t", Group: "g", Event: &almanacv1.EventRef{MessageId: "plain"}})
+	p.check(r, err)
+	const wantError = "expired before its next attempt: failed"
+	if r.Record.Status != almanacv1.JobStatus_JOB_STATUS_DEAD || r.Record.Error != wantError {
+		t.Errorf("the job that has failed is %v", r.Record)
+	}
+
+	p.update(start("snoozed"), "SNOOZE", 2*hourMS)
+	p.wantExpired("snoozed", nil)
 
 	half := start("half done")
 	p.write(&almanacv1.RecordWrite{DeliveryId: half.Id, Action: stepAction, Name: "charge"})

@@ -46,7 +46,29 @@ func (a *publisher) checkHolder(e *NewEvent, j *evaluation) error {
 		}
 	}
 	if taken && !e.ignoresWindow() {
-		j.result = duplicateOf(entry.located)
+		return a.checkHolderInWindow(e, j)
+	}
+	return nil
+}
+
+// checkHolderInWindow makes an event a duplicate, unless its holder has lapsed.
+func (a *publisher) checkHolderInWindow(e *NewEvent, j *evaluation) error {
+	holder, err := a.eventAt(j.taken.now)
+	if err != nil {
+		return err
+	}
+	if holder != nil && expiresHeader.value(holder.Headers) != 0 {
+		groups, err := a.p.holdingGroups(a.v)
+		if err != nil {
+			return err
+		}
+		j.deadTask, err = a.lapsedHolder(e, groups, holder)
+		if err != nil {
+			return err
+		}
+	}
+	if j.deadTask == (base.Position{}) {
+		j.result = duplicateOf(j.taken.located)
 	}
 	return nil
 }
@@ -58,6 +80,10 @@ func (a *publisher) checkUnfinishedHolder(e *NewEvent, j *evaluation, groups []G
 		return err
 	}
 	cancelling, err := a.isCancelling(states, holder.Position)
+	if err != nil {
+		return err
+	}
+	lapsed, err := a.lapsedHolder(e, groups, holder)
 	if err != nil {
 		return err
 	}
@@ -74,7 +100,7 @@ func (a *publisher) checkUnfinishedHolder(e *NewEvent, j *evaluation, groups []G
 	case e.Replace && (holder.mutable(a.clockMS) || !IsWorkflow(holder.Headers)):
 	case e.Replace:
 		j.refuse(dueWorkflow(e.MessageID), at)
-	case dead && !windowDecides && !IsWorkflow(holder.Headers):
+	case lapsed != base.Position{}, dead && !windowDecides && !IsWorkflow(holder.Headers):
 		j.deadTask = holder.Position
 	case enqueueOf(e.Headers).isRetryOf(first):
 		j.result = duplicateOf(at)

@@ -58,6 +58,15 @@ func (s *settler) missesExpiry(e *Event, next *Retry) (bool, error) {
 	return expiryMS != 0 && next.NotBeforeMS > expiryMS, err
 }
 
+// lateRetryError returns the error of a job that is dead because it has no time for a retry.
+func lateRetryError(last string) string {
+	text := "expired before its next attempt"
+	if last != "" {
+		text += ": " + last
+	}
+	return text[:min(len(text), MaxFailureError)]
+}
+
 // expire ends a job as cancelled in this group. `listed` is true if it is in the retry list.
 func (s *settler) expire(e *Event, listed bool) error {
 	r, err := s.records().get(e.Position)

@@ -19,6 +19,7 @@ type RecordQuery struct {
 	Entries, OnlyEnded bool
 	CountSignals       bool // requires WorkflowLevel
 	Attempts           bool // requires AttemptsLevel
+	Lapses             bool // report a job that has lapsed as expired; requires JobHeadersLevel
 }
 
 // JobRef identifies a job within a topic and a group.
@@ -270,7 +271,14 @@ func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
 			}
 		}
 	}
-	return j, nil
+	if j.Status != StatusReady || !x.Lapses {
+		return j, nil
+	}
+	j.Expired, err = x.p.lapsed(x.r, []Group{x.g}, e, nowMS-lapseDelayMS)
+	if j.Expired {
+		j.Status = StatusCancelled
+	}
+	return j, err
 }
 
 // viewOfDeleted describes a job that has neither an event nor a record.

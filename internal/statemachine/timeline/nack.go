@@ -115,8 +115,12 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		if err != nil {
 			return 0, err
 		}
-		if late {
+		if late && entry.Taken() == 0 {
 			return TooLate, s.expire(&e, listed)
+		}
+		if late { // A failure must not vanish.
+			reason = DeadAttempts
+			entry.Error = lateRetryError(entry.Error)
 		}
 	}
 	switch {

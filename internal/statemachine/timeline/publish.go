@@ -212,7 +212,7 @@ type evaluation struct {
 
 	name      jobName
 	mayReject bool
-	deadTask  base.Position // the dead job that the event cancels; zero if there is none
+	deadTask  base.Position // the dead or lapsed job that the event cancels; zero if there is none
 }
 
 // evaluate decides whether an event will be published, rejected or treated as a duplicate. It

@@ -44,6 +44,12 @@ func (a *planner) unfinished(handle base.Position) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+	if a.rules.jobHeaders {
+		lapsed, err := a.p.lapsed(a.v, groups, run, a.clockMS-lapseDelayMS)
+		if err != nil || lapsed {
+			return false, err
+		}
+	}
 	if len(groups) == 0 {
 		return true, nil // Otherwise the runs would pile up for the topic's first group.
 	}

@@ -192,7 +192,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				return err
 			}
 		}
-		cancelsDeadTask := it.Publish != nil && it.Publish.UniqueWhileUnfinished
+		cancelsDeadTask := it.Publish != nil && !it.Publish.Replace
 		if it.IfUnfinished || cancelsDeadTask {
 			c, err := a.cancelLocked(it)
 			if err != nil {
