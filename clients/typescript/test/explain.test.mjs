@@ -81,7 +81,7 @@ test("a job may have more attempts than its queue's group allows", async (t) => 
 test("a job or a child that cannot start in time ends as expired", async (t) => {
   const parents = fixture(t, node.client);
   const { queue, serve, log } = fixture(t, node.client);
-  const task = queue.task("t", (_job, name) => void log.push(name), { expires: "1m" });
+  const task = queue.task("t", (_job, name) => void log.push(name)).using({ expires: "1m" });
   const late = await task.enqueue("late");
   const patient = await task.using({ expires: "1d" }).enqueue("patient");
   const parent = await parents.start(async (flow) => {
@@ -91,11 +91,12 @@ test("a job or a child that cannot start in time ends as expired", async (t) => 
   });
   await awaitStatus(parent, "snoozed");
   await node.advance("2m");
-  serve();
 
-  await assert.rejects(late.result(), { status: "cancelled", expired: true, message: /expired/ });
+  const message = /has expired before its next attempt could start/;
+  await assert.rejects(late.result(), { status: "cancelled", expired: true, message }); // It needs no worker.
   const { status, expired } = await late.state();
   assert.deepEqual([status, expired], ["cancelled", true]);
+  serve();
   await patient.result();
   while ((await node.advanceJob(parent)).status === "snoozed");
   assert.deepEqual(await parent.result(), ["cancelled", true]);
@@ -105,6 +106,15 @@ test("a job or a child that cannot start in time ends as expired", async (t) => 
     ["expired", "child"],
     ["expired", "late"],
   ]);
+});
+
+test("a job that has failed is dead instead of expired if its next attempt would be too late", async (t) => {
+  const { queue, serve } = fixture(t, node.client);
+  const task = queue.task("t", () => raise(new Retry("1h", { cause: new Error("broken") })));
+  serve();
+  const handle = await task.using({ expires: "10m" }).enqueue();
+  await assert.rejects(handle.result(), { status: "dead", error: /^expired before its next attempt: .*broken/ });
+  assert.equal((await handle.state()).expired, false);
 });
 
 test("a job that expires while another one blocks the event loop does not start", async (t) => {

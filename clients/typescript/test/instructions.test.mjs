@@ -9,7 +9,7 @@ const instructionsOf = (job) => [job.header("almanac-attempts"), job.header("alm
 
 test("attempts and expires reach a job by every way in, and not its children", async (t) => {
   const { queue, serve } = fixture(t, node.client);
-  const task = queue.task("t", instructionsOf, { expires: "1h" });
+  const task = queue.task("t", instructionsOf, { cron: "@yearly", expires: "1h" });
   const plain = queue.task("plain", instructionsOf);
   const options = { attempts: 3, expires: "2h" };
   const forwards = queue.task("forwards", async (job) => {
@@ -35,7 +35,7 @@ test("attempts and expires reach a job by every way in, and not its children", a
     [null, null],
   ];
   assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [
-    [null, "3600000"],
+    none, // The task's expires is only for its cron runs.
     stated,
     stated,
     none,
@@ -85,6 +85,14 @@ test("a job's attempts replace its task's, and limit the steps of a workflow", a
   }
 });
 
+test("a task's expires needs a rule", () => {
+  const queue = node.client.queue("unused");
+  const expected = { message: /needs a rule/, remedy: /on the enqueue/ };
+  assert.throws(() => queue.task("unscheduled", { expires: "1h" }), expected);
+  assert.throws(() => queue.workflow("unscheduled", () => {}, { expires: "1h" }), expected);
+  queue.task("scheduled", { every: "1d", expires: "1h" });
+});
+
 test("invalid attempts and expiries are refused", () => {
   const queue = node.client.queue("unused");
   const task = queue.task("t");
@@ -94,6 +102,6 @@ test("invalid attempts and expiries are refused", () => {
   const expected = { reason: "invalid_argument", remedy: /how long after its due time/ };
   for (const expires of [0, -1, null, new Date(), Date.now(), Temporal.Now.instant(), new Date().toISOString()]) {
     assert.throws(() => task.using({ expires }), expected);
-    assert.throws(() => queue.task("other", { expires }), expected);
+    assert.throws(() => queue.task("other", { cron: "@daily", expires }), expected);
   }
 });

@@ -94,8 +94,11 @@ test("a mistake in a selector fails before anything is sent", async (t) => {
     await assert.rejects(collect(jobs.list(selector)), expected);
   }
   for (const lost of [{ task: undefined }, { key: undefined }, { key: null }, { key: "" }]) {
-    for (const method of ["retry", "cancel", "delete"])
-      await assert.rejects(jobs[method]({ state, ...lost }), expected);
+    for (const method of ["retry", "delete"]) await assert.rejects(jobs[method]({ state, ...lost }), expected);
+    await assert.rejects(jobs.cancel({ state: "ready", ...lost }), expected);
+  }
+  for (const mistake of [{ task: "" }, { id: "a" }]) {
+    await assert.rejects(jobs.cancel({ state: "ready", ...mistake }), expected);
   }
   await assert.rejects(jobs.delete({ state, force: true }), expected);
   await assert.rejects(jobs.delete({ state: "pending" }), { ...expected, remedy: /cancel/ });
@@ -113,6 +116,13 @@ test("a queue that does not exist yet has no jobs, but one that only lacks its g
   assert.equal(await jobs.count({ state: "ready" }), 0);
   await node.client.publish("missing", "");
   await assert.rejects(jobs.count({ state: "ready" }), { reason: "not_found" });
+});
+
+test("a cancel refuses dead jobs, which it would not remove", async () => {
+  const { jobs } = node.client.queue("unused");
+  for (const state of ["dead", ["ready", "dead"]]) {
+    await assert.rejects(jobs.cancel({ state }), { reason: "invalid_argument", remedy: /jobs\.delete for dead jobs/ });
+  }
 });
 
 test("jobs are cancelled by their key, and a started workflow cleans up unless that is forced", async (t) => {

@@ -117,6 +117,8 @@ export async function checkControl(almanac: Almanac, events: Queue, reports: Que
   // @ts-expect-error: only one queue has a weight
   almanac.serve([[events, 4], reports]);
   // @ts-expect-error: a time is no duration
-  events.task("b", { expires: new Date() });
+  events.task("b", { cron: "@daily", expires: new Date() });
+  // @ts-expect-error: dead jobs are deleted instead
+  await events.jobs.cancel({ state: "dead" });
   throw new Retry("5m", { cause: error });
 }

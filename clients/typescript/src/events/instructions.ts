@@ -20,7 +20,7 @@ export type Instructions = Optional<{
   attempts: number;
   /**
    * How long after its due time the job may still start an attempt. After that, it is cancelled as
-   * expired, unless it has stored a step.
+   * expired, or is dead if an attempt has failed. A job that has stored a step does not expire.
    */
   expires: Duration;
 }>;

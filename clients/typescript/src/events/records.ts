@@ -70,7 +70,7 @@ export interface JobState<Result = unknown> {
   readonly attempts: readonly Attempt[];
   /** Undefined if the job is running or has ended. */
   readonly waitsFor: WaitReason | undefined;
-  /** Whether the job is "cancelled" because it could not start within its `expires`. */
+  /** Whether the job is "cancelled" because of its `expires`. No attempt has then failed. */
   readonly expired: boolean;
 }
 
@@ -84,7 +84,10 @@ const failures: Record<FailedStatus, [message: string, remedy: string]> = {
   unknown: ["the job does not exist, or its retention has ended", "check its ID and its ordering key"],
 };
 
-const expiry = ["the job has expired before it could start", 'raise its "expires", or add workers'] as const;
+const expiry = [
+  "the job has expired before its next attempt could start",
+  'raise its "expires", or add workers',
+] as const;
 
 /** A job has ended without a result. The reason is "job_failed". */
 export class JobError extends AlmanacError {

@@ -27,7 +27,8 @@ import { group } from "./format.js";
 import { TaskHandle } from "./handle.js";
 
 const retriableStates = ["dead", "backoff", "snoozed"] as const;
-const countableStates = ["pending", "ready", "running", ...retriableStates] as const;
+const cancellableStates = ["pending", "ready", "running", "backoff", "snoozed"] as const;
+const countableStates = [...cancellableStates, "dead"] as const;
 const listableStates = [...countableStates, "succeeded", "expired"] as const;
 
 type ListableState = (typeof listableStates)[number];
@@ -154,9 +155,11 @@ export class Jobs {
     return this.#change(api.JobAction.PURGE, this.#request("delete", ["dead"], options), options);
   }
 
-  /** Cancels the jobs, as their handles would. It can throw a JobsChangeError. */
-  async cancel(options: JobSelector & CancelOptions & CallOptions): Promise<JobsChanged> {
-    return this.#change(api.JobAction.CANCEL, this.#request("cancel", countableStates, options), options);
+  /** Cancels the jobs, as their handles would. Delete dead jobs instead. It can throw a JobsChangeError. */
+  async cancel(
+    options: JobSelector<(typeof cancellableStates)[number]> & CancelOptions & CallOptions,
+  ): Promise<JobsChanged> {
+    return this.#change(api.JobAction.CANCEL, this.#request("cancel", cancellableStates, options), options);
   }
 
   async #change(action: api.JobAction, first: Request, options: CancelOptions & CallOptions): Promise<JobsChanged> {
@@ -221,6 +224,12 @@ export class Jobs {
 
 type Method = "count" | "list" | "retry" | "cancel" | "delete";
 
+/** The call for the states that a method refuses. */
+const alternatives: Partial<Record<Method, string>> = {
+  cancel: ", or use jobs.delete for dead jobs",
+  delete: ", or use jobs.cancel for unfinished jobs",
+};
+
 /** The fields that all requests of the service Jobs share. */
 interface Request {
   readonly topic: string;
@@ -241,8 +250,7 @@ function encodeStates(
 ): api.JobState[] {
   const states = [stated].flat();
   if (states.length === 0 || states.some((state) => !allowed.includes(state))) {
-    const alternative = method === "delete" ? ", or use jobs.cancel for unfinished jobs" : "";
-    const remedy = `set state to one or more of: ${allowed.join(", ")}${alternative}`;
+    const remedy = `set state to one or more of: ${allowed.join(", ")}${alternatives[method] ?? ""}`;
     throw invalid(`jobs.${method} cannot select the state ${inspect(stated)}`, remedy);
   }
   return states.map((state) => api.JobState[state.toUpperCase() as Uppercase<ListableState>]);

@@ -2,7 +2,7 @@ import { invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
 import { type Duration, millis, type Optional, retentionField } from "../core/values.js";
 import { maxRetryDelay } from "../core/verdicts.js";
-import { encodeInstructions, type Instructions } from "../events/instructions.js";
+import { encodeInstructions } from "../events/instructions.js";
 import type { ScheduleDefinition } from "../events/schedules.js";
 import type { GroupOptions, TopicOptions } from "../events/topics.js";
 import { jobTimeout } from "../worker/attempt.js";
@@ -30,10 +30,11 @@ export type QueueOptions = Retries &
 /** The retries default to those of the queue. With `cron` or `every`, the task runs without arguments. */
 export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
   Pick<ScheduleDefinition, "cron" | "timeZone" | "every" | "catchUp" | "overlap"> &
-  Pick<Instructions, "expires"> &
   Optional<{
     /** The time limit of each attempt. The default is the worker's. */
     timeout: Duration;
+    /** The `expires` of each run of the rule. An enqueued job gets its own from `using`. */
+    expires: Duration;
     /**
      * Validates the arguments in the worker. If it throws, the job becomes a dead letter. A workflow
      * that has already started is retried instead, so that a deploy can mend it.
@@ -75,11 +76,17 @@ export function checkTaskOptions(options: TaskOptions): void {
   checkRetries(options);
   jobTimeout(options.timeout);
   encodeInstructions({ expires: options.expires });
-  const { cron, every, timeZone, catchUp, overlap, parse } = options;
+  const { cron, every, timeZone, catchUp, overlap, expires, parse } = options;
   if (cron !== undefined && every !== undefined) throw invalid("cron and every must not both be set");
   if (cron !== undefined) checkWeekdays(cron);
   if (!isScheduled(options) && (timeZone ?? catchUp ?? overlap) !== undefined) {
     throw invalid("timeZone, catchUp and overlap need a rule");
+  }
+  if (!isScheduled(options) && expires !== undefined) {
+    throw invalid(
+      "the expires of a task applies only to its scheduled runs, and needs a rule",
+      "state it on the enqueue, as in task.using({ expires }).enqueue()",
+    );
   }
   if (parse !== undefined && typeof parse !== "function") throw invalid("parse must be a function");
 }

@@ -71,12 +71,11 @@ export class Task<
     this.#definition = definition;
     // `using` rejects a property that is present but undefined.
     this.#transaction = tx || database ? { tx, database } : {};
-    const defaults = encodeInstructions({ expires: definition.options.expires });
     // V8 copies an object much faster if the copy gains no property, so `id` is always present.
     this.#event = {
       id: undefined,
       ...event,
-      headers: { ...defaults, ...event.headers, [taskHeader]: definition.header },
+      headers: { ...event.headers, [taskHeader]: definition.header },
     };
   }
 
