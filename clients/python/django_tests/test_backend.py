@@ -9,6 +9,7 @@ import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import timedelta
 from importlib import resources
 from pathlib import Path
@@ -62,15 +63,49 @@ def test_result_is_rebuilt_from_its_id(tasks):
             tasks.add.get_result(missing)
 
 
-def test_retries_send_signals_and_keep_the_last_error(tasks):
+def test_retries_send_signals_and_keep_their_errors(tasks):
     result = finished(tasks.fail_until.enqueue(2))
     assert (result.return_value, result.attempts) == (result.id, 2)
+    assert [error.exception_class for error in result.errors] == [LookupError]
     result = finished(tasks.fail_until.enqueue(3))
-    assert (result.status, result.attempts, result.errors[0].exception_class) == ("FAILED", 2, LookupError)
+    assert (result.status, [error.exception_class for error in result.errors]) == ("FAILED", [LookupError] * 2)
+    first, last = default_task_backend.handle(result.id).info().attempts
+    assert (result.started_at, result.last_attempted_at) == (first.started, last.started)
+    assert result.worker_ids == [first.worker, last.worker]
     signals = finished(tasks.signals_of.enqueue(result.id)).return_value
     assert signals == [["RUNNING", False], ["READY", True], ["RUNNING", False], ["FAILED", True]]
     assert finished(tasks.add.enqueue(1, "2")).errors[0].traceback.splitlines()[2:] == ["    return a + b"]
     assert finished(tasks.fail_until.enqueue()).errors[0].exception_class is GiveUp
+
+
+@pytest.mark.parametrize(("succeeds_at", "status"), [(13, "SUCCESSFUL"), (14, "FAILED")])
+def test_result_counts_more_attempts_than_the_cluster_keeps(tasks, succeeds_at, status):
+    handle = default_task_backend.reference(tasks.fail_until).using(attempts=13).enqueue(succeeds_at)
+    result = finished(tasks.fail_until.get_result(f"default:{handle.id}"))
+    assert (result.status, result.attempts, len(result.errors)) == (status, 13, 10)
+    assert result.worker_ids[0] == "unknown" != result.worker_ids[-1]
+
+
+def test_result_without_stored_attempts_keeps_its_last_outcome(tasks, monkeypatch):
+    """A cluster below feature level 10 stores none."""
+    get_job = default_task_backend.client.get_job
+    monkeypatch.setattr(
+        default_task_backend.client, "get_job", lambda *args, **kwargs: replace(get_job(*args, **kwargs), attempts=())
+    )
+    succeeded, failed = finished(tasks.fail_until.enqueue(2)), finished(tasks.fail_until.enqueue(3))
+    assert succeeded.worker_ids[0] == "unknown" != succeeded.worker_ids[1]
+    assert succeeded.started_at
+    assert (failed.attempts, [error.exception_class for error in failed.errors]) == (2, [LookupError])
+
+
+def test_control_of_a_queue_does_not_wait_for_the_commit(tasks):
+    jobs = default_task_backend.client.queue("urgent").jobs
+    reference = default_task_backend.reference(tasks.add.using(queue_name="urgent"))
+    handle = reference.using(key="control", delay=3600).enqueue(1, 2)
+    with transaction.atomic():
+        assert jobs.cancel(state="pending", key="control").changed == 1
+        transaction.set_rollback(True)
+    assert handle.info().status == "cancelled"
 
 
 def test_retry_chooses_its_delay_and_keeps_the_class_of_its_cause(node, tasks):
@@ -85,7 +120,7 @@ def test_expires_is_refused_before_the_commit_in_an_old_cluster(tasks, monkeypat
     monkeypatch.setattr("almanac._transport.levels._JOB_CONTROL_LEVEL", 99)
     monkeypatch.setattr(api, "LevelRequest", lambda at_least=0, new=api.LevelRequest: new())  # The node would wait.
     with transaction.atomic(), pytest.raises(AlmanacError, match="`expires` needs feature level"):
-        tasks.urgent_only.enqueue()
+        default_task_backend.reference(tasks.urgent_only).using(expires=60).enqueue()
 
 
 def test_receivers_know_whether_a_failure_is_the_last(tasks):
@@ -604,18 +639,25 @@ def test_run_after_and_cron_rules_follow_the_time(node, tasks):
 
 
 @pytest.mark.parametrize("backend", ["default", "outbox"])
-def test_job_that_misses_the_expiry_of_its_settings_has_failed(node, tasks, backend):
+def test_job_that_misses_its_expiry_has_failed(node, tasks, backend):
     queue = default_task_backend.client.queue("default")
     queue.pause()
     try:
-        result = tasks.urgent_only.using(backend=backend).enqueue()
-        until(lambda: default_task_backend.handle(result.id).info().status == "ready")
+        handle = task_backends[backend].reference(tasks.urgent_only).using(expires=60).enqueue()
+        until(lambda: handle.info().status == "ready")
         node.advance(61)
     finally:
         queue.resume()
-    assert finished(result).status == "FAILED"
-    assert result.errors[0].exception_class is JobError
+    result = finished(tasks.urgent_only.get_result(f"default:{handle.id}"))
+    assert (result.status, result.errors[0].exception_class) == ("FAILED", JobError)
     assert "has expired" in result.errors[0].traceback
+
+
+def test_job_without_time_for_a_retry_keeps_its_exception(tasks):
+    handle = default_task_backend.reference(tasks.throttled).using(expires=3600).enqueue()
+    own, late = finished(tasks.throttled.get_result(f"default:{handle.id}")).errors
+    assert (own.exception_class, late.exception_class) == (LookupError, JobError)
+    assert late.traceback.startswith("expired before its next attempt")
 
 
 def test_large_result_outlives_its_event(tasks, monkeypatch):

@@ -14,7 +14,6 @@ DATABASES = {
 }
 DATABASES["other"] = dict(DATABASES["default"])
 CLIENT = {"endpoints": os.environ["SHOP_ALMANAC"]}
-EXPIRING = {"shop.tasks.urgent_only": {"expires": 60}}
 TASKS = {
     "default": {
         "BACKEND": "almanac.django.AlmanacBackend",
@@ -23,18 +22,17 @@ TASKS = {
             "CLIENT": CLIENT,
             "QUEUES": {"default": {"attempts": 1}},
             "TASKS": {
-                "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
+                "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001, "max_backoff": 0.001},
                 "shop.tasks.step_in_atomic": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.throttled": {"attempts": 2, "backoff": 0.001},
-                **EXPIRING,
                 "shop.tasks.tick": {"cron": "@daily", "overlap": False},
                 "shop.workflows.order": {"attempts": 2, "backoff": 0.001},
-                "shop.workflows.audit": {"cron": "@yearly"},
+                "shop.workflows.audit": {"cron": "@yearly", "expires": 3600},
             },
         },
     },
     "outbox": {
         "BACKEND": "almanac.django.AlmanacBackend",
-        "OPTIONS": {"CLIENT": CLIENT, "OUTBOX": "default", "TASKS": EXPIRING},
+        "OPTIONS": {"CLIENT": CLIENT, "OUTBOX": "default"},
     },
 }

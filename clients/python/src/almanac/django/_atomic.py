@@ -84,6 +84,8 @@ class AtomicTask(Task[..., Any]):
 
 
 class AtomicQueue(Queue):
+    """Only its enqueues wait for the commit. Its other calls take effect at once."""
+
     def __init__(self, queue: AsyncQueue, outbox: str | None) -> None:
         super().__init__(queue)
         self._outbox = outbox

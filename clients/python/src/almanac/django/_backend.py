@@ -74,11 +74,11 @@ class AlmanacBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         """Return a job's result, unless another thread has yet to commit it, or it is gone.
 
-        `errors` has only the last error, cut to 1,024 bytes, and is empty after a success. Only a
-        success has `started_at`, `last_attempted_at` and a worker's name. `task` has no
-        `run_after`. A job that was cancelled before it was due has a placeholder as its task, and
-        no arguments. If the arguments and the return value exceed 256 KiB together, the arguments
-        expire with the event.
+        `errors`, `worker_ids` and `started_at` come from the attempts that the cluster keeps, which
+        are the latest ten failed ones and the last one. Each error is cut to 1,024 bytes. `task`
+        has no `run_after`. A job that was cancelled before it was due has a placeholder as its
+        task, and no arguments. If the arguments and the return value exceed 256 KiB together, the
+        arguments expire with the event.
 
         Other clients see an object whose field `value` is the return value. If middleware or
         another client stores anything else, all of that is the return value.
@@ -117,8 +117,7 @@ class AlmanacBackend(BaseTaskBackend):
         queue = self.client.queue(task.queue_name)
         reference = queue._new_task(task.module_path, None, workflow=bool(workflow_of(task)))
         reference._converter = _DjangoValues()
-        options = self.options.get("TASKS", {}).get(task.module_path, {})
-        return reference.using(at=at, expires=options.get("expires"))
+        return reference.using(at=at)
 
     def _new_client(self) -> AtomicClient:
         try:

@@ -36,6 +36,12 @@ _STATUSES = {
     "dead": TaskResultStatus.FAILED,
     "cancelled": TaskResultStatus.FAILED,
 }
+# The outcomes of an attempt that are errors, with the text for an attempt that has none.
+_FAILURES = {
+    "failed": "the attempt has failed",
+    "missed_deadline": "the worker has not answered within the ack deadline",
+    "lost": "the worker's connection has broken",
+}
 
 
 def parse_id(result_id: str) -> Address | None:
@@ -103,25 +109,43 @@ def set_rejected(result: TaskResult, error: str) -> None:
 
 
 def set_state(result: TaskResult, info: JobInfo) -> None:
-    attempts = info.failures + (info.status == "running")
-    update(result, status=_STATUSES.get(info.status, TaskResultStatus.READY), worker_ids=[UNKNOWN_WORKER] * attempts)
+    status = _STATUSES.get(info.status, TaskResultStatus.READY)
+    update(result, status=status, errors=[_decode_error(text) for text in _errors_of(info)])
     if info.ended:
         update(result, finished_at=_local(info.ended))
-    if info.status == "cancelled":
-        set_rejected(result, JobError(info.status, expired=info.expired).message)
-    elif info.status == "succeeded":
+
+    workers = [attempt.worker or UNKNOWN_WORKER for attempt in info.attempts]
+    starts = [attempt.started for attempt in info.attempts if attempt.started]
+    count = info.failures + (info.status == "running")
+    if info.status == "succeeded":
         stored = info.result
         update(result, _return_value=return_value(stored))
         if _is_outcome(stored):
-            started = _local(decode_time(stored["started_ms"]))
-            update(result, started_at=started, last_attempted_at=started)
-            update(result, worker_ids=[UNKNOWN_WORKER] * (stored["attempts"] - 1) + [stored["worker"]])
-    elif info.error:
-        path = re.match(r"(\w+(?:\.[\w<>]+)+): ", info.error)
-        update(
-            result,
-            errors=[TaskError(exception_class_path=public_path(path[1]) if path else _OWN_ERROR, traceback=info.error)],
-        )
+            # The cluster stores no attempts below feature level 10.
+            workers = workers or [stored["worker"]]
+            starts = starts or [decode_time(stored["started_ms"])]
+            count = stored["attempts"]
+
+    # Django counts the attempts by their workers, but the cluster keeps only the latest ones.
+    update(result, worker_ids=[UNKNOWN_WORKER] * (count - len(workers)) + workers)
+    if starts:
+        update(result, started_at=_local(starts[0]), last_attempted_at=_local(starts[-1]))
+
+
+def _errors_of(info: JobInfo) -> list[str]:
+    """Return the errors of the attempts, and then the job's own if it is a different one."""
+    errors = [attempt.error or _FAILURES[attempt.outcome] for attempt in info.attempts if attempt.outcome in _FAILURES]
+    if info.status == "cancelled":
+        errors.append(JobError(info.status, expired=info.expired).message)
+    elif info.error and info.error not in errors:
+        errors.append(info.error)
+    return errors
+
+
+def _decode_error(text: str) -> TaskError:
+    """Read the class that `encode_error` has put first."""
+    path = re.match(r"(\w+(?:\.[\w<>]+)+): ", text)
+    return TaskError(exception_class_path=public_path(path[1]) if path else _OWN_ERROR, traceback=text)
 
 
 def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
