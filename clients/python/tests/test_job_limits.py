@@ -68,14 +68,13 @@ def test_limits_reach_only_the_jobs_that_state_them(almanac, name):
         children = [
             limits,
             limits.using(attempts=2, expires=600),
-            limits.using(expires=None),
-            limits.using(headers=forwarded, expires=None),
+            limits.using(headers=forwarded),
         ]
         return flow.run_all("children", [child.prepare() for child in children])
 
     with almanac.start_serving([queue]):
         results = parent.using(attempts=7, expires=900).enqueue().result(TIMEOUT)
-    assert results == [["", "3600000"], ["2", "600000"], ["", ""], ["", ""]]
+    assert results == [["", ""], ["2", "600000"], ["", ""]]
     assert almanac.get_schedule(name, "task.limits").headers["almanac-expires-ms"] == b"3600000"
 
 
@@ -83,7 +82,7 @@ def test_late_job_expires_without_running(almanac_node, until):
     almanac = almanac_node.client
     parents, queue = almanac.queue("parents"), almanac.queue("codes")
     ran = []
-    send = queue.task(name="send", expires=HOUR)(lambda name: ran.append(name))
+    send = queue.task(name="send")(lambda name: ran.append(name)).using(expires=HOUR)
 
     @parents.workflow
     def parent(flow):
@@ -95,17 +94,36 @@ def test_late_job_expires_without_running(almanac_node, until):
     late, patient = send.enqueue("late"), send.using(expires=3 * HOUR).enqueue("patient")
     until(lambda: queue.jobs.count(state="ready") == 3)
     almanac_node.advance(2 * HOUR)
-    almanac_node.serve([queue])
 
-    with pytest.raises(JobError, match="has expired") as raised:
+    with pytest.raises(JobError, match="has expired") as raised:  # It needs no worker.
         late.result(TIMEOUT)
     assert (raised.value.status, raised.value.expired) == ("cancelled", True)
     assert (late.info().status, late.info().expired) == ("cancelled", True)
+    almanac_node.serve([queue])
     patient.result(TIMEOUT)
     almanac_node.advance(HOUR)  # The parent checks its children at intervals.
     assert waiting.result(TIMEOUT) == ["cancelled", True, raised.value.message]
     assert ran == ["patient"]
     assert sorted(job.json()["args"] for job in queue.jobs.list(state="expired")) == [["child"], ["late"]]
+
+
+def test_job_that_has_failed_is_dead_if_its_next_attempt_would_be_too_late(almanac, name):
+    queue = almanac.queue(name)
+
+    @queue.task
+    def send():
+        raise Retry(2 * HOUR) from LookupError("broken")
+
+    with almanac.start_serving([queue]):
+        handle = send.using(expires=HOUR).enqueue()
+        with pytest.raises(JobError, match=r"dead: expired before its next attempt: .*broken") as raised:
+            handle.result(TIMEOUT)
+    assert not raised.value.expired
+
+
+def test_expires_of_a_task_needs_a_cron_rule(almanac, name):
+    with pytest.raises(ValueError, match="needs `cron`; state it on the enqueue"):
+        almanac.queue(name).task(print, expires=HOUR)
 
 
 def test_worker_does_not_start_a_job_that_has_expired_behind_another(proxy, name):
@@ -149,6 +167,6 @@ def test_worker_does_not_start_a_job_that_has_expired_behind_another(proxy, name
 )
 def test_invalid_limits_are_refused(almanac, name, options, message):
     queue = almanac.queue(name)
-    for call in queue.reference("t").using, lambda **options: queue.task(print, **options):
+    for call in queue.reference("t").using, lambda **options: queue.task(lambda: None, cron="@daily", **options):
         with pytest.raises((TypeError, ValueError), match=message):
             call(**options)

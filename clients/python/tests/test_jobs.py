@@ -89,11 +89,13 @@ def test_change_adds_up_its_batches_and_reports_them_after_an_error(proxy, proxi
 )
 def test_empty_selector_never_means_everything(proxy, proxied, name, selector):
     jobs = proxied.queue(name).jobs
-    for call in jobs.count, jobs.retry, jobs.cancel, jobs.delete, lambda **selector: list(jobs.list(**selector)):
+    for call in jobs.count, jobs.retry, jobs.delete, lambda **selector: list(jobs.list(**selector)):
         with pytest.raises(ValueError, match="must be"):
             call(**selector)
-    with pytest.raises(ValueError, match="must be"):
-        jobs.cancel(state="dead", task=None)
+    cancellable = {name: "ready" if value == "dead" else value for name, value in selector.items()}
+    for selection in cancellable, {"state": "ready", "task": None}:
+        with pytest.raises(ValueError, match="must be"):
+            jobs.cancel(**selection)
     assert not proxy.requests
 
 
@@ -101,10 +103,27 @@ def test_missing_queue_has_no_jobs_and_is_not_created(almanac, name):
     jobs = almanac.queue(name).jobs
     assert jobs.count(state="dead") == 0
     assert list(jobs.list(state="dead")) == []
-    for change in jobs.retry, jobs.cancel, jobs.delete:
+    for change in jobs.retry, jobs.delete:
         assert change(state="dead") == JobsChanged(0, {})
+    assert jobs.cancel(state="ready") == JobsChanged(0, {})
     with pytest.raises(AlmanacError, match=r"^not_found"):
         almanac.call(api.Events.DescribeTopic, api.DescribeTopicRequest(name=name))
+
+
+def test_topic_with_jobs_but_without_the_group_does_not_count_zero(almanac, name):
+    jobs = almanac.queue(name).jobs
+    almanac.create_topic(name)
+    assert jobs.count(state="ready") == 0
+    almanac.publish(name, b"")
+    for call in jobs.count, jobs.cancel, lambda **selector: list(jobs.list(**selector)):
+        with pytest.raises(AlmanacError, match=r"^not_found"):
+            call(state="ready")
+
+
+@pytest.mark.parametrize("state", ["dead", ["ready", "dead"]])
+def test_cancel_refuses_dead_jobs(almanac, name, state):
+    with pytest.raises(ValueError, match=r"use `jobs\.delete` for dead jobs"):
+        almanac.queue(name).jobs.cancel(state=state)
 
 
 def test_cancel_selects_by_task_and_key(almanac, name):

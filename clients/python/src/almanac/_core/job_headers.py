@@ -36,5 +36,5 @@ def encode_expires(expires: Duration | None) -> dict[str, str]:
         raise TypeError("`expires` is a duration after the job's due time, not a time; subtract the due time from it")
     expires_ms = duration_ms(expires)
     if not expires_ms:
-        raise ValueError("`expires` must be positive, or None for a job that never expires")
+        raise ValueError("`expires` must be positive; omit it for a job that never expires")
     return {EXPIRES_HEADER: str(expires_ms)}

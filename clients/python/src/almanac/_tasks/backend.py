@@ -1,11 +1,11 @@
 """What queues, tasks and handles need of the client, which imports them."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Any, Protocol
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from typing import Any, Literal, Protocol
 
 from almanac._core.published import Published
-from almanac._events.events import CancelOutcome, NewEvent, Schedule
+from almanac._events.events import CancelOutcome, Event, NewEvent, Schedule
 from almanac._events.records import JobInfo, SignalOutcome
 from almanac._method import Method, Request, Response
 from almanac._transport.session import Session
@@ -26,5 +26,6 @@ class Backend(Protocol):
     async def result(self, topic: str, group: str, *, id: str, key: bytes) -> Any: ...
     async def get_job(self, topic: str, group: str, *, id: str, key: bytes) -> JobInfo: ...
 
+    def list_events(self, topic: str, *, state: Literal["all"]) -> AsyncGenerator[Event, None]: ...
     def list_schedules(self, topic: str) -> AsyncIterator[Schedule]: ...
     async def delete_schedule(self, topic: str, name: str) -> None: ...

@@ -2,8 +2,10 @@
 
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from types import EllipsisType
 from typing import Literal, TypeVar, get_args
 
@@ -21,7 +23,8 @@ from almanac._tasks.format import GROUP
 from almanac._transport.retry import Effect
 
 _Retriable = Literal["dead", "backoff", "snoozed"]
-_Countable = Literal["pending", "ready", "running", _Retriable]
+_Cancellable = Literal["pending", "ready", "running", "backoff", "snoozed"]
+_Countable = Literal[_Cancellable, "dead"]
 JobState = Literal[_Countable, "succeeded", "expired"]
 _KeyFilter = Key | EllipsisType
 _Paged = TypeVar("_Paged", api.JobsCountRequest, api.JobsListRequest, api.JobsChangeRequest)
@@ -110,7 +113,7 @@ class AsyncJobs:
     async def cancel(
         self,
         *,
-        state: _Countable | Iterable[_Countable],
+        state: _Cancellable | Iterable[_Cancellable],
         task: str | EllipsisType = ...,
         key: _KeyFilter = ...,
         force: bool = False,
@@ -118,10 +121,12 @@ class AsyncJobs:
         """Cancel the selected jobs. It also needs the permission to publish.
 
         A started workflow gets `Cancelled`, and can clean up. `force` ends it at once instead.
+        Dead jobs cannot be selected; delete them.
         """
         if task is None:
             raise _invalid_task(task)
-        selector = _selector(state, None if task is ... else task, key, get_args(_Countable))
+        name = None if task is ... else task
+        selector = _selector(state, name, key, get_args(_Cancellable), remedy="; use `jobs.delete` for dead jobs")
         return await self._change(api.JOB_ACTION_CANCEL, selector, force=force)
 
     async def delete(self, *, state: Literal["dead"], task: str | None = None, key: _KeyFilter = ...) -> JobsChanged:
@@ -148,19 +153,34 @@ class AsyncJobs:
             request.token = batch.token
 
     async def _page(self, method: Method[_Paged, Response], request: _Paged, effect: Effect = Effect.READ) -> Response:
+        """Return an empty response for a queue that does not exist yet."""
+        call = partial(self._client._session.call, method, request, effect, patient=bool(request.token))
         try:
-            return await self._client._session.call(method, request, effect, patient=bool(request.token))
+            return await call()
         except AlmanacError as error:
             if request.token or error.reason != "not_found":
                 raise
-            return method.response()
+        # If there are jobs, either the queue has just been created, or its producer may not
+        # create the group.
+        return await call() if await self._has_events() else method.response()
+
+    async def _has_events(self) -> bool:
+        try:
+            async with aclosing(self._client.list_events(self._queue, state="all")) as events:
+                return await anext(events, None) is not None
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+            return False
 
 
-def _selector(state: str | Iterable[str], task: str | None, key: _KeyFilter, allowed: Sequence[str]) -> api.JobSelector:
+def _selector(
+    state: str | Iterable[str], task: str | None, key: _KeyFilter, allowed: Sequence[str], remedy: str = ""
+) -> api.JobSelector:
     """Reject empty values, so that a variable that was not set never selects more jobs."""
     names = [state] if isinstance(state, str) else list(state or ())
     if not names or not all(name in allowed for name in names):
-        raise ValueError(f"`state` must be one or more of {', '.join(allowed)}, but is {state!r}")
+        raise ValueError(f"`state` must be one or more of {', '.join(allowed)}, but is {state!r}{remedy}")
     if task is not None and not (isinstance(task, str) and task):
         raise _invalid_task(task)
     if key is not ... and not key:

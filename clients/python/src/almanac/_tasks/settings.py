@@ -30,7 +30,7 @@ logger = logging.getLogger("almanac")
 
 T = TypeVar("T")
 
-CRON_OPTIONS = {"cron", "time_zone", "overlap"}
+CRON_OPTIONS = {"cron", "time_zone", "overlap", "expires"}
 
 _DAY_MS = 86_400_000
 _RETENTION_MS = 7 * _DAY_MS
@@ -54,7 +54,8 @@ class TaskOptions(_RetryOptions, total=False):
     cron: str
     time_zone: str
     overlap: bool
-    expires: Duration | None
+    expires: Duration
+    """It applies to the runs of the cron rule. An enqueued job gets its own from `using`."""
 
 
 class QueueLimits(TypedDict, total=False):
@@ -416,12 +417,17 @@ def _rule_name(header: str) -> str:
 
 
 def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
-    expiry = encode_expires(options.get("expires"))
     if "cron" not in options:
+        if "expires" in options:
+            raise ValueError(
+                "the `expires` of a task applies only to its cron runs, and needs `cron`; "
+                "state it on the enqueue, as in `using(expires=...).enqueue()`"
+            )
         if stated := options.keys() & CRON_OPTIONS:
             raise ValueError(f"`{min(stated)}` needs `cron`")
         return None
     check_weekdays(options["cron"])
+    expiry = encode_expires(options.get("expires"))
     headers = encode_headers({"task": task, CRON_HEADER: "1", **expiry})
     return api.ScheduleDefinition(
         cron=options["cron"],

@@ -116,7 +116,8 @@ class BaseTask(Generic[P, R, Tx]):
         with `database`, or for children.
 
         `attempts` replaces the task's number. No attempt starts more than `expires` after the due
-        time, unless the job has stored a step. None removes the task's own `expires`.
+        time, unless the job has stored a step. The job is then cancelled as expired, or is dead if
+        an attempt has failed.
         """
         check_options(options, _UsingOptions)
         if "task" in (options.get("headers") or ()):
@@ -147,7 +148,6 @@ class BaseTask(Generic[P, R, Tx]):
         if "cron" in options:
             check_arguments(self._function, (), {})  # A cron rule passes no arguments.
         self._queue.add(self._header, self._function, run, self._converter, options)
-        self._expiry = encode_expires(options.get("expires"))
         return self
 
     def _local_function(self) -> Callable[P, Any]:
