@@ -2,9 +2,11 @@ package almanactest_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -62,12 +64,39 @@ func TestJobsOfAMissingQueueAreEmptyAndCreateNothing(t *testing.T) {
 	selected := mail.Jobs(client.StatusDead)
 	w.wantCount(selected, 0)
 	equal(t, len(w.list(selected)), 0)
+	ready := mail.Jobs(client.StatusReady)
 	for _, change := range []func(context.Context, *client.Client) (client.JobsChanged, error){
-		selected.Retry, selected.Delete, selected.Cancel, selected.ForceCancel,
+		selected.Retry, selected.Delete, ready.Cancel, ready.ForceCancel,
 	} {
 		equal(t, must(change(w.ctx, w.c))(t).Changed, 0)
 	}
 	equal(t, client.ReasonOf(errorOf(w.c.Events.DescribeTopic(w.ctx, "mail"))), client.ReasonNotFound)
+}
+
+func TestJobsOfATopicWithoutTheGroupAreNotReportedAsNone(t *testing.T) {
+	w := startWorkflows(t)
+	must(w.c.Events.CreateTopic(w.ctx, "mail", client.TopicOptions{}))(t)
+	must(w.c.Events.Publish(w.ctx, "mail", client.NewEvent{Delay: time.Hour}))(t)
+	pending := mail.Jobs(client.StatusPending)
+	var listed error
+	for _, err := range pending.List(w.ctx, w.c) {
+		listed = err
+	}
+	for _, err := range []error{listed, errorOf(pending.Count(w.ctx, w.c)), errorOf(pending.Cancel(w.ctx, w.c))} {
+		equal(t, client.ReasonOf(err), client.ReasonNotFound)
+	}
+	equal(t, must(mail.Stats(w.ctx, w.c))(t).Pending, 1)
+}
+
+func TestJobsCancelRefusesDeadJobs(t *testing.T) {
+	w := startWorkflows(t)
+	selected := mail.Jobs(client.StatusReady, client.StatusDead)
+	for _, err := range []error{errorOf(selected.Cancel(w.ctx, w.c)), errorOf(selected.ForceCancel(w.ctx, w.c))} {
+		e, ok := errors.AsType[*client.Error](err)
+		if !ok || e.Reason != client.ReasonInvalid || !strings.Contains(e.Remedy, "Delete") {
+			t.Errorf("got %v, want a refusal that names Delete", err)
+		}
+	}
 }
 
 func TestJobsSelectByStatusTaskAndKey(t *testing.T) {

@@ -45,7 +45,7 @@ func (q *Queue) Stats(ctx context.Context, c *Client) (QueueStats, error) {
 	request := &almanacv1.JobsStatsRequest{Topic: q.name, Group: QueueGroup}
 	r := new(almanacv1.JobsStatsResponse)
 	err := c.pool.Unary(ctx, retry.Unhedged, almanacv1.Jobs_Stats_FullMethodName, request, r)
-	if unlessQueueMissing(err) != nil {
+	if err != nil && ReasonOf(err) != ReasonNotFound { // Only the topic can be missing here.
 		return QueueStats{}, err
 	}
 	return QueueStats{
@@ -60,17 +60,9 @@ func (q *Queue) Stats(ctx context.Context, c *Client) (QueueStats, error) {
 	}, nil
 }
 
-// unlessQueueMissing discards the error of a call on a queue that does not exist, and so is empty.
-func unlessQueueMissing(err error) error {
-	if ReasonOf(err) == ReasonNotFound {
-		return nil
-	}
-	return err
-}
-
 // Pause stops the delivery of the queue's jobs until [Queue.Resume], also to workers that start
-// later. Jobs that workers have already received still run, and enqueues still succeed. Pause
-// creates the queue if necessary.
+// later. Jobs that workers have already received still run, including those that [Client.Serve] has
+// prefetched. Enqueues still succeed. Pause creates the queue if necessary.
 func (q *Queue) Pause(ctx context.Context, c *Client) error {
 	return q.alter(ctx, c, &almanacv1.GroupPolicy{Paused: new(true)})
 }

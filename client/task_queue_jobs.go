@@ -15,10 +15,11 @@ import (
 
 // These are the statuses that the methods of a JobSelection accept.
 var (
-	deletableStatuses = []JobStatus{StatusDead}
-	retriableStatuses = []JobStatus{StatusDead, StatusBackoff, StatusSnoozed}
-	countableStatuses = append([]JobStatus{StatusPending, StatusReady, StatusRunning}, retriableStatuses...)
-	listableStatuses  = append([]JobStatus{StatusSucceeded, StatusExpired}, countableStatuses...)
+	deletableStatuses   = []JobStatus{StatusDead}
+	retriableStatuses   = []JobStatus{StatusDead, StatusBackoff, StatusSnoozed}
+	cancellableStatuses = []JobStatus{StatusPending, StatusReady, StatusRunning, StatusBackoff, StatusSnoozed}
+	countableStatuses   = append([]JobStatus{StatusDead}, cancellableStatuses...)
+	listableStatuses    = append([]JobStatus{StatusSucceeded, StatusExpired}, countableStatuses...)
 )
 
 const jobStatePrefix = "JOB_STATE_"
@@ -88,13 +89,16 @@ func (s JobSelection) List(ctx context.Context, c *Client) iter.Seq2[ListedJob, 
 			return
 		}
 		request := &almanacv1.JobsListRequest{Topic: s.queue.name, Group: QueueGroup, Selector: selector}
-		for job, err := range c.Jobs.List(ctx, request) {
-			if unlessQueueMissing(err) != nil {
-				yield(ListedJob{}, err)
+		err = s.queue.unlessMissing(ctx, c, func() error {
+			for job, err := range c.Jobs.List(ctx, request) {
+				if err != nil || !yield(listedJob(job), nil) {
+					return err
+				}
 			}
-			if err != nil || !yield(listedJob(job), nil) {
-				return
-			}
+			return nil
+		})
+		if err != nil {
+			yield(ListedJob{}, err)
 		}
 	}
 }
@@ -125,8 +129,12 @@ func (s JobSelection) Count(ctx context.Context, c *Client) (uint64, error) {
 		return 0, err
 	}
 	request := &almanacv1.JobsCountRequest{Topic: s.queue.name, Group: QueueGroup, Selector: selector}
-	response, err := c.Jobs.Count(ctx, request)
-	return response.GetCount(), unlessQueueMissing(err)
+	var response *almanacv1.JobsCountResponse
+	err = s.queue.unlessMissing(ctx, c, func() (err error) {
+		response, err = c.Jobs.Count(ctx, request)
+		return err
+	})
+	return response.GetCount(), err
 }
 
 // Retry makes jobs ready that are dead, in backoff or snoozed. A dead one gets all its attempts
@@ -143,15 +151,16 @@ func (s JobSelection) Delete(ctx context.Context, c *Client) (JobsChanged, error
 }
 
 // Cancel is [Handle.Cancel] for each of the jobs. It ignores those that are enqueued meanwhile.
+// It refuses [StatusDead]; delete those jobs instead.
 func (s JobSelection) Cancel(ctx context.Context, c *Client) (JobsChanged, error) {
 	request := &almanacv1.JobsChangeRequest{Action: almanacv1.JobAction_JOB_ACTION_CANCEL}
-	return s.change(ctx, c, "Cancel", countableStatuses, request)
+	return s.change(ctx, c, "Cancel", cancellableStatuses, request)
 }
 
 // ForceCancel is like Cancel, but ends started workflows at once, without their cleanup.
 func (s JobSelection) ForceCancel(ctx context.Context, c *Client) (JobsChanged, error) {
 	request := &almanacv1.JobsChangeRequest{Action: almanacv1.JobAction_JOB_ACTION_CANCEL, Force: true}
-	return s.change(ctx, c, "ForceCancel", countableStatuses, request)
+	return s.change(ctx, c, "ForceCancel", cancellableStatuses, request)
 }
 
 // change completes a request with the selection, and carries it out.
@@ -165,18 +174,46 @@ func (s JobSelection) change(
 	request.Topic = s.queue.name
 	request.Group = QueueGroup
 	request.Selector = selector
-	changed, err := c.Jobs.Change(ctx, request, nil)
-	return changed, unlessQueueMissing(err)
+	var changed JobsChanged
+	err = s.queue.unlessMissing(ctx, c, func() (err error) {
+		if changed.Changed+changed.Cancelling > 0 {
+			return &Error{Reason: ReasonNotFound, Message: "the queue's group was deleted during the change"}
+		}
+		changed, err = c.Jobs.Change(ctx, request, nil)
+		return err
+	})
+	return changed, err
+}
+
+// unlessMissing makes a call on the queue's group. It discards the error if the queue does not
+// exist yet, and so is empty. A topic that has jobs but lacks the group is not empty.
+func (q *Queue) unlessMissing(ctx context.Context, c *Client, call func() error) error {
+	if err := call(); ReasonOf(err) != ReasonNotFound {
+		return err
+	}
+	for _, err := range c.Events.List(ctx, q.name, EventFilter{All: true}, 1) {
+		if err == nil {
+			return call() // The queue may have been created meanwhile.
+		}
+		if ReasonOf(err) != ReasonNotFound {
+			return err
+		}
+	}
+	return nil
 }
 
 // selector checks and encodes the selection for one of its methods.
 func (s JobSelection) selector(method string, allowed []JobStatus) (*almanacv1.JobSelector, error) {
 	forbidden := func(status JobStatus) bool { return !slices.Contains(allowed, status) }
 	if len(s.statuses) == 0 || slices.ContainsFunc(s.statuses, forbidden) {
+		remedy := fmt.Sprintf("pass one or more of %q to Queue.Jobs", allowed)
+		if forbidden(StatusDead) && slices.Contains(s.statuses, StatusDead) {
+			remedy += ", and use Delete for dead jobs"
+		}
 		return nil, &Error{
 			Reason:  ReasonInvalid,
 			Message: fmt.Sprintf("%s cannot select the statuses %q", method, s.statuses),
-			Remedy:  fmt.Sprintf("pass one or more of %q to Queue.Jobs", allowed),
+			Remedy:  remedy,
 		}
 	}
 	selector := new(almanacv1.JobSelector)
