@@ -234,16 +234,25 @@ func (p *prefetcher) joinPool(arrived chan struct{}, slots float64) {
 	p.inbox.demand.slots = slots
 }
 
-// ask requests an event for a free slot, and reports whether the subscription has rested.
-func (p *prefetcher) ask() (rested bool) {
+// ask requests n events for free slots, and reports whether the subscription has rested.
+func (p *prefetcher) ask(n int) (rested bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	d := &p.inbox.demand
 	absent := d.limited && d.waiting == 0 && time.Since(d.withdrawnAt) > longAbsence
 	rested = p.pool == resting || absent
 	p.pool = prefetching
-	d.waiting, d.batch = 1, 1
+	if n < d.waiting {
+		d.wanted = 0 // Other queues may have filled the slots.
+	}
+	d.waiting, d.batch = n, 1
 	return rested
+}
+
+func (p *prefetcher) isLimited() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.inbox.demand.limited
 }
 
 func (p *prefetcher) stopAsking() {

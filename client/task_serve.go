@@ -20,8 +20,8 @@ type ServeOptions struct {
 	Middleware  []Middleware  // the outermost first
 	// Weights replaces the strict order of the queues, and must then include all of them. While
 	// several have backlogs, their jobs start in proportion to these positive numbers. An idle
-	// queue leaves its share to the others, and saves no credit. A queue with a Rate or MaxInFlight
-	// prefetches little, and so gets less than its share of slots that become free together.
+	// queue leaves its share to the others, and saves no credit. A queue that its Rate or
+	// MaxInFlight holds back does the same.
 	Weights map[*Queue]float64
 }
 
@@ -40,9 +40,11 @@ type Middleware func(ctx context.Context, e *Event, next func(context.Context) e
 // worker.
 //
 // Without weights, queues have priority in the order of their first handlers: a free slot takes a
-// job from the first queue that has delivered one. Later queues can therefore starve. The worker
-// prefetches jobs from each queue, and returns those that it has not started within a second. It
-// asks a queue that limits its rate or its running jobs only when a slot is free.
+// job from the first queue that has delivered one. Later queues can therefore starve.
+//
+// A worker with several queues prefetches jobs from each, and returns those that it has not started
+// within a second. Until then, they can start despite a cancel or a pause. It asks a queue that
+// limits its rate or its running jobs only when a slot is free.
 //
 // A job of an unknown task is snoozed for a newer worker, and reported to Options.Warn. A job
 // without a task's name, or whose argument cannot be decoded, becomes a dead letter. If a task has

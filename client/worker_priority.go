@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 )
 
@@ -37,6 +38,8 @@ type eventSource struct {
 	turn   chan struct{}
 	queues []*sourceQueue // in the order in which that slot asks them
 	asking bool           // a timer will call withdrawDemand
+
+	free atomic.Int32 // number of slots that wait for an event
 }
 
 // sourceQueue is one of the subscriptions of an eventSource that has several.
@@ -44,6 +47,7 @@ type sourceQueue struct {
 	*Subscription
 	refillBy            time.Time
 	stride, virtualTime float64 // 0 without weights; see eventSource.charge
+	patience            patience
 }
 
 // newEventSource takes one share for each subscription, or nil for a strict order.
@@ -70,6 +74,8 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 		e, err := p.subs[0].Next(ctx)
 		return p.subs[0], e, err
 	}
+	p.free.Add(1)
+	defer p.free.Add(-1)
 	p.turn <- struct{}{}
 	defer func() { <-p.turn }()
 	if !p.asking {
@@ -79,7 +85,7 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	for ctx.Err() == nil {
 		var refilled <-chan time.Time
 		for rank, q := range p.queues {
-			if q.prefetch.ask() {
+			if p.ask(q) {
 				p.awaitRefill(rank)
 			}
 			e, err := q.prefetch.tryNext(new(int), 0)
@@ -87,10 +93,14 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 				return nil, nil, err
 			}
 			if e != nil {
+				q.patience.endWait()
 				p.charge(rank)
 				return q.Subscription, e, nil
 			}
-			if left := time.Until(q.refillBy); left > 0 {
+			if q.stride != 0 && q.prefetch.isLimited() {
+				q.patience.beginWait(q.stride)
+			}
+			if left := max(time.Until(q.refillBy), time.Until(q.patience.deadline)); left > 0 {
 				refilled = time.After(left)
 				break
 			}
@@ -104,13 +114,21 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	return nil, nil, ctx.Err()
 }
 
+// ask is prefetcher.ask for one slot or, with weights, for the queue's share of the free slots.
+func (p *eventSource) ask(q *sourceQueue) (rested bool) {
+	if q.stride == 0 {
+		return q.prefetch.ask(1)
+	}
+	return q.prefetch.ask(max(int(float64(p.free.Load())/q.stride), 1))
+}
+
 // awaitRefill gives a rested queue time to deliver. It also asks the queues up to twice its rank,
 // so that a slot passes thousands of empty ones after a few such delays.
 func (p *eventSource) awaitRefill(rank int) {
 	by := time.Now().Add(refillDelay)
 	p.queues[rank].refillBy = by
 	for i := rank + 1; i < min(2*rank, len(p.queues)); i++ {
-		if p.queues[i].prefetch.ask() {
+		if p.ask(p.queues[i]) {
 			p.queues[i].refillBy = by
 		}
 	}

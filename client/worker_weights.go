@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
@@ -78,4 +79,44 @@ func (p *eventSource) charge(rank int) {
 		p.queues[rank] = p.queues[rank+1]
 	}
 	p.queues[rank] = taken
+}
+
+// A limited queue prefetches almost nothing. Slots that become free together must therefore wait a
+// round trip for it, or they would all go to the other queues. If its limit holds it back, however,
+// such waits only leave slots idle. The worker cannot tell these cases apart, so the waits have a
+// budget.
+
+const (
+	// maxLimitedWait limits one such wait, and refillDelay the budget that a queue can save.
+	maxLimitedWait = 30 * time.Millisecond
+	// waitingPart is the part of the time that a worker may wait. The queues divide it by weight.
+	waitingPart = 0.2
+)
+
+// patience decides how long slots wait for a limited queue whose turn it is.
+type patience struct {
+	yielded  bool // the queue has yielded an event since the last wait began
+	budget   time.Duration
+	earnedAt time.Time // when the budget was last raised
+	deadline time.Time // of the current wait, which the budget has paid in advance
+}
+
+// beginWait follows the discovery that the inbox is empty. Each event allows only one wait, so an
+// idle queue delays nothing.
+func (p *patience) beginWait(stride float64) {
+	if !p.yielded {
+		return
+	}
+	now := time.Now()
+	earned := time.Duration(float64(now.Sub(p.earnedAt)) * waitingPart / stride)
+	saved := min(p.budget+earned, refillDelay)
+	wait := min(saved, maxLimitedWait)
+	*p = patience{budget: saved - wait, earnedAt: now, deadline: now.Add(wait)}
+}
+
+// endWait follows each event of the queue, and refunds the rest of the wait.
+func (p *patience) endWait() {
+	p.budget += max(time.Until(p.deadline), 0)
+	p.deadline = time.Time{}
+	p.yielded = true
 }

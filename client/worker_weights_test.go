@@ -8,6 +8,11 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 )
 
 // runWeighted serves the topics "a" and "b" with the weights 4 and 1, and returns the topics of the
@@ -44,6 +49,10 @@ func runWeighted(t *testing.T, c *Client, slots, n int, length time.Duration, st
 
 func startWithBacklogs(t *testing.T, a, b int) *Client {
 	_, c := start(t)
+	return withBacklogs(t, c, a, b)
+}
+
+func withBacklogs(t *testing.T, c *Client, a, b int) *Client {
 	for topic, n := range map[string]int{"a": a, "b": b} {
 		must[Topic](t)(c.Events.CreateTopic(t.Context(), topic, TopicOptions{Partitions: 1}))
 		if n > 0 {
@@ -82,6 +91,26 @@ func TestIdleQueueLeavesItsShareAndSavesNoCredit(t *testing.T) {
 	})
 }
 
+func TestWeightedWorkerPrefetchesFewJobsForOneSecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const slots = 10
+		server, c := start(t)
+		runWeighted(t, withBacklogs(t, c, 100, 100), slots, slots+1, time.Minute, func(number int) {
+			if number != slots {
+				return
+			}
+			<-time.After(time.Second / 2)
+			if held := server.HandedOut("a", "g"); held > 2*slots+9 {
+				t.Errorf("the worker holds %d jobs of one queue", held)
+			}
+			<-time.After(time.Second/2 + time.Millisecond)
+			if held := server.HandedOut("a", "g") + server.HandedOut("b", "g"); held != slots {
+				t.Errorf("after a second, the worker holds %d jobs", held)
+			}
+		})
+	})
+}
+
 func TestExtremeWeightsKeepVirtualTimesFinite(t *testing.T) {
 	heavy, light := &servedQueue{Queue: NewQueue("a", QueueOptions{})}, &servedQueue{Queue: NewQueue("b", QueueOptions{})}
 	weights := map[*Queue]float64{heavy.Queue: math.MaxFloat64, light.Queue: math.SmallestNonzeroFloat64}
@@ -105,5 +134,86 @@ func TestLimitedQueueAsksAheadForItsShareOfTheSlots(t *testing.T) {
 	})
 	if d.wanted != 1+8 {
 		t.Errorf("the queue asks for %d events", d.wanted)
+	}
+}
+
+// limitedStream makes the group of the topic "a" limited. It passes on credits only for the events
+// that the client wants, and adds a round trip, and the interval for each event.
+type limitedStream struct {
+	grpc.ClientStream
+	interval         time.Duration
+	limited          bool
+	credits, granted uint64
+}
+
+func (s *limitedStream) SendMsg(m any) error {
+	request, _ := m.(*almanacv1.SubscribeRequest)
+	if request.GetOpen().GetTopic() == "a" {
+		s.limited = true
+	}
+	if credit := request.GetCredit(); credit != nil && s.limited {
+		s.credits += uint64(credit.Credits)
+		granted := max(s.granted, min(s.credits, credit.GetWanted()))
+		credit.Credits = uint32(granted - s.granted)
+		s.granted = granted
+	}
+	return s.ClientStream.SendMsg(m)
+}
+
+func (s *limitedStream) RecvMsg(m any) error {
+	err := s.ClientStream.RecvMsg(m)
+	response, _ := m.(*almanacv1.SubscribeResponse)
+	if opened := response.GetOpened(); opened != nil {
+		opened.Limited = s.limited
+	}
+	if deliveries := response.GetDeliveries(); deliveries != nil && s.limited {
+		deliveries.Limited = true
+		<-time.After(2*time.Millisecond + time.Duration(len(deliveries.Events))*s.interval)
+	}
+	return err
+}
+
+func startLimited(t *testing.T, interval time.Duration, a, b int) *Client {
+	server := clienttest.Start()
+	t.Cleanup(server.Stop)
+	limit := grpc.WithChainStreamInterceptor(func(
+		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+		options ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		stream, err := open(ctx, desc, conn, method, options...)
+		return &limitedStream{ClientStream: stream, interval: interval}, err
+	})
+	c := must[*Client](t)(Open(t.Context(), Options{
+		Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": server}.DialOption(), limit},
+	}))
+	t.Cleanup(func() { _ = c.Close() })
+	return withBacklogs(t, c, a, b)
+}
+
+func TestQueueKeepsItsWeightBelowItsLimit(t *testing.T) {
+	for _, slots := range []int{10, 100} {
+		for _, length := range []time.Duration{100 * time.Millisecond, 500 * time.Millisecond, 2 * time.Second} {
+			synctest.Test(t, func(t *testing.T) {
+				n := 2*slots + 80
+				order := runWeighted(t, startLimited(t, 0, n, n), slots, n, length, func(int) {})
+				if got := strings.Count(order, "b"); got != n/5 && got != n/5+1 {
+					t.Errorf("%d slots with jobs of %v started %s", slots, length, order)
+				}
+			})
+		}
+	}
+}
+
+func TestQueueThatItsLimitHoldsBackLeavesItsShare(t *testing.T) {
+	for _, interval := range []time.Duration{maxLimitedWait / 2, 10 * maxLimitedWait} {
+		synctest.Test(t, func(t *testing.T) {
+			c := startLimited(t, interval, 400, 400)
+			began := time.Now()
+			var took time.Duration
+			runWeighted(t, c, 1, 400, 5*time.Millisecond, func(int) { took = time.Since(began) })
+			if took > 2700*time.Millisecond { // The jobs themselves need 2.1 s.
+				t.Errorf("with an event each %v, the jobs took %v", interval, took)
+			}
+		})
 	}
 }
