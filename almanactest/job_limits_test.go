@@ -31,11 +31,10 @@ func (k *tasks) wantLimits(h client.Handle[int], want string) {
 
 func TestEnqueueStatesTheLimitsOfAJob(t *testing.T) {
 	w := startWorkflows(t)
-	task := client.NewTask[int, int](mail, "t", client.TaskOptions{Expires: time.Minute})
+	task := client.NewTask[int, int](mail, "t", client.TaskOptions{Cron: "@yearly", Expires: time.Minute})
 	both := client.EnqueueOptions{Attempts: 3, Expires: time.Hour}
 	const want = "attempts=3 expires-ms=3600000"
-	w.wantLimits(w.enqueue(task, 0), "expires-ms=60000")
-	w.wantLimits(w.enqueue(task.Using(client.EnqueueOptions{Expires: client.Forever}), 0), "")
+	w.wantLimits(w.enqueue(task, 0), "") // The task's expiry is only for its cron runs.
 	w.wantLimits(w.enqueue(task.Using(both), 0), want)
 
 	var h client.Handle[int]
@@ -51,6 +50,13 @@ func TestEnqueueStatesTheLimitsOfAJob(t *testing.T) {
 
 	wantError(t, errorOf(task.Using(client.EnqueueOptions{Attempts: 1_000_001}).Enqueue(w.ctx, w.c, 0)), "1,000,000")
 	wantError(t, errorOf(task.Using(client.EnqueueOptions{Expires: -1}).Enqueue(w.ctx, w.c, 0)), "negative")
+}
+
+func TestExpiryOfATaskNeedsACronRule(t *testing.T) {
+	w := startWorkflows(t)
+	task := client.NewTask[int, int](mail, "t", client.TaskOptions{Expires: time.Minute})
+	wantError(t, errorOf(task.Enqueue(w.ctx, w.c, 0)), "Expires needs a cron rule")
+	wantError(t, w.c.Serve(w.ctx, client.ServeOptions{}, task.Handler(zero)), "Expires needs a cron rule")
 }
 
 func TestChildrenHaveOnlyTheirOwnLimits(t *testing.T) {

@@ -107,12 +107,24 @@ func TestExpiredJobEndsWithoutRunning(t *testing.T) {
 	}
 }
 
+func TestLateJobIsDeadIfItHasFailedAndExpiredIfItHasSnoozed(t *testing.T) {
+	w := startWorkflows(t)
+	outcomes := []error{client.Retry(day, errBroken), client.Snooze(2 * time.Hour)}
+	w.serve(double.Handler(func(_ context.Context, n int) (int, error) { return 0, outcomes[n] }))
+	expiring := double.Using(client.EnqueueOptions{Expires: time.Hour})
+	failed, postponed := w.enqueue(expiring, 0), w.enqueue(expiring, 1)
+	equal(t, w.await(failed, dead).Error, "expired before its next attempt: broken")
+	equal(t, w.state(failed).Expired, false)
+	for w.AdvanceHandle(postponed).Status == snoozed {
+	}
+	wantError(t, errorOf(postponed.Result(w.ctx)), "expired before its next attempt could start")
+}
+
 func TestParentSeesThatItsChildHasExpiredAlsoInAReplay(t *testing.T) {
 	w := startWorkflows(t)
-	child := client.NewTask[int, int](client.NewQueue("other", client.QueueOptions{}), "t",
-		client.TaskOptions{Expires: time.Hour})
+	child := client.NewTask[int, int](client.NewQueue("other", client.QueueOptions{}), "t", client.TaskOptions{})
 	h := w.run(func(flow *client.Flow) error {
-		children, err := child.RunChildren(flow, "c", []int{0})
+		children, err := child.Using(client.EnqueueOptions{Expires: time.Hour}).RunChildren(flow, "c", []int{0})
 		if err != nil {
 			return err
 		}

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -28,17 +27,17 @@ func limitHeaders(attempts uint32, expires time.Duration) (headers []Header) {
 	if attempts != 0 {
 		headers = append(headers, Header{headerAttempts, fmt.Append(nil, attempts)})
 	}
-	if expires != 0 && expires != Forever {
+	if expires != 0 {
 		headers = append(headers, Header{headerExpires, fmt.Append(nil, wire.Millis(expires))})
 	}
 	return headers
 }
 
-// headers returns the headers that the options give to a job of the task. It drops the limits among
-// o.Headers, which a handler may have copied from its own job.
-func (o *EnqueueOptions) headers(task *TaskOptions) []Header {
+// headers returns the headers that the options give to a job. It drops the limits among o.Headers,
+// which a handler may have copied from its own job.
+func (o *EnqueueOptions) headers() []Header {
 	stated := slices.DeleteFunc(slices.Clone(o.Headers), isLimitHeader)
-	return append(stated, limitHeaders(o.Attempts, cmp.Or(o.Expires, task.Expires))...)
+	return append(stated, limitHeaders(o.Attempts, o.Expires)...)
 }
 
 // checkLimitLevel refuses the headers of limits while some node might ignore them.

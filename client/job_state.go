@@ -75,7 +75,7 @@ type JobAttempt struct {
 // JobState explains where a job is, and what has happened to it.
 type JobState struct {
 	Status     JobStatus
-	Expired    bool       // it is cancelled because it could not start in time
+	Expired    bool       // it is cancelled by its expiry; see [EnqueueOptions.Expires]
 	Cancelling bool       // it is a started workflow that was asked to cancel, and has not ended
 	WaitsFor   WaitReason // empty if it is running or has ended, or if the reason is unknown
 	// Attempts has the job's latest ten failed attempts and its last attempt, the oldest first.

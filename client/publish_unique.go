@@ -10,8 +10,9 @@ const (
 	// UniqueInWindow is the default: the topic's deduplication window decides.
 	UniqueInWindow Uniqueness = iota
 	// UniqueWhileUnfinished ignores that window. The ID stays taken until every group has finished
-	// its event, or until that is cancelled, purged or expired. The new event cancels a dead task,
-	// and is refused if a dead workflow has the ID. It needs an ID, and must not set Replace.
+	// its event, or until that is cancelled, purged or past its expiry or retention. The new event
+	// cancels a dead task, and is refused if a dead workflow has the ID. It needs an ID, and must
+	// not set Replace.
 	//
 	// The client's own retries never publish a second event, even if the first has been finished
 	// meanwhile. A new call after an error with ReasonUnknownOutcome can do so.

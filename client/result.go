@@ -21,7 +21,7 @@ type JobError struct {
 	Status  almanacv1.JobStatus // dead, cancelled, finished or unknown
 	Message string              // the last error of a dead job
 	Job     string              // the string of the handle, if [Handle.Result] has returned the error
-	Expired bool                // the job is cancelled because it could not start in time
+	Expired bool                // the job is cancelled by its expiry; see [EnqueueOptions.Expires]
 }
 
 // Error implements error.
@@ -41,13 +41,14 @@ func (e *JobError) explanation() string {
 		return "the job is dead: " + e.Message
 	case almanacv1.JobStatus_JOB_STATUS_CANCELLED:
 		if e.Expired {
-			return "the job has expired, because it could not start in time"
+			return "the job has expired before its next attempt could start"
 		}
 		return "the job was cancelled"
 	case almanacv1.JobStatus_JOB_STATUS_FINISHED:
-		return "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired"
+		return "the job has no stored outcome: its worker stores no results, it was skipped or purged, " +
+			"or its retention has ended"
 	}
-	return "the job is unknown: it has not been published, or has expired"
+	return "the job is unknown: it has not been published, or its retention has ended"
 }
 
 // Result waits until a job has ended, and returns the value that [WorkWithResults] has stored. If

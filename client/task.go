@@ -45,7 +45,7 @@ type TaskOptions struct {
 	// NoOverlap skips a run of the cron rule while the previous one is unfinished, so that runs
 	// neither overlap nor pile up while no worker runs.
 	NoOverlap bool
-	// Expires applies to the runs of the cron rule, and is the default of [EnqueueOptions.Expires].
+	// Expires is [EnqueueOptions.Expires] for the runs of the cron rule, and for no other job.
 	Expires time.Duration
 }
 
@@ -173,6 +173,12 @@ func (d *declaration) check() error {
 		return rpcerr.Invalid("task %q: a time zone needs a cron rule", d.name)
 	case o.NoOverlap && o.Cron == "":
 		return rpcerr.Invalid("task %q: NoOverlap needs a cron rule", d.name)
+	case o.Expires != 0 && o.Cron == "":
+		return &Error{
+			Reason:  ReasonInvalid,
+			Message: fmt.Sprintf("task %q: Expires needs a cron rule", d.name),
+			Remedy:  "state it on the enqueue, with Using(client.EnqueueOptions{Expires: ...})",
+		}
 	}
 	return nil
 }

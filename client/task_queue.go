@@ -34,7 +34,7 @@ const oldDeadRetention = 30 * 24 * time.Hour
 
 func deliveriesFor(attempts uint32) uint32 { return min(attempts+spareDeliveries, maxDeliveries) }
 
-// Forever, as a retention of [QueueOptions] or as [EnqueueOptions.Expires], means no limit.
+// Forever, as a retention of [QueueOptions], means no limit.
 const Forever time.Duration = math.MaxInt64
 
 // statedRetention returns a retention as the cluster stores it, or nil if none is stated.

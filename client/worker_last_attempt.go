@@ -21,7 +21,7 @@ import (
 // [Events.Work] knows the number of attempts only if the job states its own, or if
 // SubscribeOptions.Policy states MaxAttempts. Otherwise, and outside a worker, the result is false.
 // A job that reaches its group's limit of deliveries, or that dies of crashes, becomes dead without
-// such notice. Neither is there a notice before a job expires.
+// such notice. So does a job whose next attempt would be after its expiry.
 func (e *Event) LastAttempt() bool {
 	j := e.job
 	if j == nil {
