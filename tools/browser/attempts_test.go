@@ -1,6 +1,7 @@
 package browser
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -32,8 +33,10 @@ func TestJobPageExplainsASlowJob(t *testing.T) {
 	}))
 	key := []byte("album-7")
 	expires := []client.Header{{Name: "almanac-expires-ms", Value: []byte("1")}}
+	expiresTomorrow := []client.Header{{Name: "almanac-expires-ms", Value: []byte("86400000")}}
 	w.check(api.Events.Publish(ctx, topic, client.NewEvent{MessageID: "slow", OrderingKey: key},
-		client.NewEvent{MessageID: "late", OrderingKey: key, Headers: expires}))
+		client.NewEvent{MessageID: "late", OrderingKey: key, Headers: expires},
+		client.NewEvent{MessageID: "next", OrderingKey: key, Headers: expiresTomorrow}))
 	page := "/ui/job?topic=" + topic + "&group=" + group + "&id="
 
 	w.goTo(page + "slow")
@@ -47,12 +50,19 @@ func TestJobPageExplainsASlowJob(t *testing.T) {
 	})
 	last := receive("media-6c9f7d8b54-x2lqp.jobs.svc.cluster.local:41877")
 	w.refreshUntil("#attempts li:nth-child(3)", "Running")
-	w.goTo(page + "late")
+	w.goTo(page + "next")
 	w.shows("#waits", "Waits for other jobs with the same key.")
+	w.shows("#waits", "It expires unless it starts by ")
 
 	update(&almanacv1.DeliveryUpdate{Id: last, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK})
-	w.check(events.Receive(ctx, &almanacv1.ReceiveRequest{Topic: topic, Group: group, WaitMs: new(int64(0))}))
-	w.refreshUntil("#waits", "Expired: it could not start in time.")
+	update(&almanacv1.DeliveryUpdate{
+		Id: receive("media-1"), Action: almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP,
+		Error: strings.Repeat("long ", 300),
+	})
+	w.refreshUntil("#error", "Only the first 1,024 bytes are stored.")
+	w.shows("#attempts", "Only the first 1,024 bytes are stored.")
+	w.goTo(page + "late")
+	w.shows("#waits", "Expired: it could not start in time.")
 	w.goTo(page + "slow")
 	w.shows("#attempts li:nth-child(1)", "on <b>media-1")
 	w.shows("#attempts li:nth-child(1) pre", shownText)

@@ -285,7 +285,7 @@ func (w *window) keys(api *client.Client) {
 func (w *window) group(api *client.Client) {
 	w.t.Helper()
 	w.shows("#name", hostileGroup)
-	w.shows("#problems", "No subscribers. 1 event is waiting.")
+	w.shows("#problems", "No worker or subscriber. 1 event is waiting.")
 
 	// Events that a member dead-letters are listed with their errors.
 	ctx := poll.Context(w.t, time.Minute)
@@ -325,7 +325,7 @@ func (w *window) group(api *client.Client) {
 	w.picture("question-redrive")
 	w.press("dialog .main")
 	w.until(dialogClosed)
-	w.shows("#parts", "No subscribers")
+	w.shows("#parts", "No worker or subscriber")
 	w.choose(`#errors input[data-all]`)
 	w.shows("#bulk-status", "Retried 1 job.")
 	w.press(`[data-change="purge"]`)

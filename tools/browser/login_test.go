@@ -61,6 +61,9 @@ func TestLogin(t *testing.T) {
 	w.picture("access-no-queues")
 	regrant("view", "write:default/config/*")
 	w.keyPermissions(root)
+	regrant("read:default/*", "read:default/config/*")
+	w.goTo("/ui/keys")
+	w.offers("#keys a", "config/")
 	w.goTo("/ui/queues")
 	w.shows("#user", "support-desk-berlin")
 

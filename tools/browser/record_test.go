@@ -131,7 +131,7 @@ func TestJobRecord(t *testing.T) {
 		w.goTo(groupPath(topic, group) + "&jobs=pending")
 		w.rows(1)
 		w.press("#list a")
-		w.shows("#waits", "Runs in ")
+		w.shows("#waits", "Falls due in ")
 		w.press(`[data-action="cancel"]`)
 		w.press("dialog .main")
 		w.shows(".head", want)

@@ -27,6 +27,15 @@ const outcomes = {
 
 const maxFailedAttempts = 10;
 
+// An error is cut to 1,024 bytes, or to the end of the last character before that.
+const minCutErrorBytes = 1021;
+
+// errorText returns a stored error, with a mark if it has reached the limit.
+export function errorText(error) {
+  const mayBeCut = new TextEncoder().encode(error).length >= minCutErrorBytes;
+  return printable(error) + (mayBeCut ? '…\n(Only the first 1,024 bytes are stored.)' : '');
+}
+
 function describeTime({ outcome, startedMs, endedMs }) {
   if (!+startedMs) return +endedMs ? `Ended ${formatUTC(endedMs)}` : 'Time unknown';
   const started = `Started ${formatUTC(startedMs)}`;
@@ -40,7 +49,7 @@ function attemptRow(attempt) {
   return el('li', {},
     el('p', {}, el('span', { class: 'badge', 'data-state': state }, label)),
     el('div', {}, el('p', {}, describeTime(attempt), ' on ', worker),
-      attempt.error ? el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Error of the attempt' }, printable(attempt.error)) : ''));
+      attempt.error ? el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Error of the attempt' }, errorText(attempt.error)) : ''));
 }
 
 // attemptsView returns the content of the section that lists a job's attempts, the oldest first.

@@ -26,7 +26,7 @@ export const states = {
   GROUP_STATE_RETRY_FULL: ['The retry list is full', true, 'Failing', 'Check the logs of the group members, or the errors of the jobs below.'],
   GROUP_STATE_WINDOW_FULL: ['The ack window is full', true, 'Full', 'Too many events were acked after one that is still unacked. Check the member that holds the oldest event.'],
   GROUP_STATE_MEMORY: ['Too many events are unacked', true, 'Full', 'Members receive events faster than they ack them. Start more members, or reduce their prefetch.'],
-  GROUP_STATE_NO_MEMBERS: ['No subscribers', true, 'Stalled', 'Start a subscriber to continue delivery.'],
+  GROUP_STATE_NO_MEMBERS: ['No worker or subscriber', true, 'Stalled', 'Start one to continue delivery.'],
   GROUP_STATE_RATE_LIMITED: ['At its rate limit', false],
   GROUP_STATE_IN_FLIGHT_LIMITED: ['At its limit of events in flight', false],
   GROUP_STATE_KEY_LIMITED: ['At its limit per key', false],

@@ -1,7 +1,7 @@
 // The page of one job: its status, what it waits for, its error, its steps, its arguments and its result.
 import { actionButtons, confirmJobAction } from './actions.js';
 import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
-import { attemptsView, describeWaitReason } from './attempts.js';
+import { attemptsView, describeWaitReason, errorText } from './attempts.js';
 import { argumentsText, headerText, isWorkflow, prettyJSON, taskName, withoutEnvelope } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
 import { findJobs, isOpenWait, isUnfinished, isWork, readJob, statusBadge, updateChildren } from './record.js';
@@ -148,19 +148,28 @@ function describeWait({ kind, name, until, children = [] }) {
   return ['Waits for the signal ', named, until ? `. The timeout is in ${timeLeft(until)}, at ${formatUTC(until)}.` : ', without a timeout.'];
 }
 
+// expiryMs returns the time by which an untouched job must start, or 0. Any other may be exempt.
+function expiryMs() {
+  const { status, stored = {}, attempts = [], steps = [], signals = [] } = job;
+  const isUntouched = ['pending', 'ready'].includes(status) && !attempts.length && !steps.length && !signals.length;
+  const lifetimeMs = +headerText(stored, 'almanac-expires-ms');
+  return isUntouched && lifetimeMs > 0 ? dueMs() + lifetimeMs : 0;
+}
+
 function showWaits() {
   const { status, cancelling, nextMs, rows = [] } = job;
   const lines = rows.filter(row => status !== 'ready' && isOpenWait(row)).map(describeWait);
   const next = +nextMs ? `in ${timeLeft(nextMs)}, at ${formatUTC(nextMs)}` : 'later';
   const general = {
-    pending: `Runs ${next}.`,
+    pending: `Falls due ${next}.`,
     ready: describeWaitReason(job.waitsFor, group === queueGroup ? 'queue' : 'group'),
     cancelled: job.expired && 'Expired: it could not start in time.',
-    backoff: `The next attempt starts ${next}.`,
-    snoozed: !lines.length && `A worker has postponed the job. It runs again ${next}.`,
+    backoff: `The next attempt falls due ${next}.`,
+    snoozed: !lines.length && `A worker has postponed the job. It falls due again ${next}.`,
     finished: 'The job has ended, but its outcome is not stored. Either a worker acked it, or it was skipped, or it was dead and then purged.',
   }[status];
   if (general) lines.push([general]);
+  if (expiryMs()) lines.push([`It expires unless it starts by ${formatUTC(expiryMs())}.`]);
   if (cancelling && isUnfinished(status)) lines.unshift(['The workflow was asked to cancel, and can clean up before it ends.']);
   $('#waits').hidden = !lines.length;
   render($('#waits'), ...lines.map(line => el('p', {}, ...line)));
@@ -180,7 +189,7 @@ function failedStep(error) {
 }
 
 function showError() {
-  const error = printable(job.error ?? attempt.error ?? ''), failures = job.failures ?? attempt.failures;
+  const error = errorText(job.error ?? attempt.error ?? ''), failures = job.failures ?? attempt.failures;
   const isDead = job.status === 'dead', step = failedStep(error);
   // A job keeps the text of an earlier failure while it proceeds or waits.
   $('#error').hidden = !isDead && (!failures || job.status === 'snoozed');

@@ -5,7 +5,7 @@ import { diffView, valueView } from './diff.js';
 import { createKey, deleteKey, editKey } from './keyedit.js';
 import { keyInput, keyParameter, keysURL, keyText, parseKey, prefixEnd } from './keynames.js';
 import { listKeyspaces } from './pages.js';
-import { mayOnKey } from './permissions.js';
+import { mayOnKey, readablePrefixes } from './permissions.js';
 import { $, clip, el, svg, render, plural, formatBytes, formatTimestamp, parseJSON, parseTime, printable, now, toText } from './words.js';
 
 const parameters = new URLSearchParams(location.search), keyspace = parameters.get('keyspace') || 'default';
@@ -92,8 +92,15 @@ function describeEmptyList() {
   return prefix ? 'No key starts with this prefix.' : 'There are no keys.';
 }
 
+// grantedEntries returns the prefixes of the user's grants, if that user may not list all keys.
+async function grantedEntries() {
+  if (prefix || await mayOnKey('read', keyspace, '', true)) return undefined;
+  const list = (await readablePrefixes(keyspace)).map(name => ({ name, isFolder: true }));
+  return list.length ? { list } : undefined;
+}
+
 const loadKeys = poll(async () => {
-  const { list, next } = await entries(pageStart ?? prefix);
+  const { list, next } = await grantedEntries() ?? await entries(pageStart ?? prefix);
   render($('#keys'), ...list.length ? list.map(entryRow) : [el('tr', {}, el('td', { colspan: 2, class: 'quiet' }, describeEmptyList()))]);
   const pageLink = (id, text, from) => el('a', { id, 'data-id': id, href: urlOf({ prefix, from, key: key || undefined }) }, text);
   render($('#key-pages'), pageStart ? pageLink('first', 'First page') : '', next ? pageLink('next', 'Next page', next) : '');

@@ -36,6 +36,17 @@ export function mayOnKey(action, keyspace, key, isPrefix = false) {
   return may(`${action}:${encodeName(keyspace)}/${encodeBytes(key)}${isPrefix ? '*' : ''}`);
 }
 
+const decodeBytes = text => text.replace(/%([0-9a-f]{2})/gi, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
+
+// readablePrefixes resolves to the prefixes that the user's grants name in a keyspace, sorted. Each
+// byte is one character.
+export async function readablePrefixes(keyspace) {
+  const { grants = [] } = await call('Access/WhoAmI', {});
+  const matches = grants.map(grant => atob(toBase64(grant)).match(/^read:([^/]*)\/(.+)\*$/)).filter(Boolean);
+  const own = matches.filter(([, name]) => decodeBytes(name) === atob(toBase64(keyspace)));
+  return [...new Set(own.map(([, , prefix]) => decodeBytes(prefix)))].sort();
+}
+
 // wantsOverview resolves to whether the page should ask for the cluster's overview. The pages about
 // the cluster always do, so that they report a missing grant. The others work without it.
 export const wantsOverview = async () => ['/', '/ui/nodes'].includes(location.pathname) || may('view');

@@ -8,7 +8,7 @@ import { forgetPermissions, topicGrant } from './permissions.js';
 import { $, $$, printable, sentence, setNow } from './words.js';
 
 const topic = location.pathname === '/ui/topic' ? new URLSearchParams(location.search).get('name') : groupOfPage().topic;
-const topicActions = topic ? ['publish', 'subscribe', 'manage'] : [];
+const topicActions = topic ? ['inspect', 'publish', 'subscribe', 'manage'] : [];
 
 let identity; // changes with the user's permissions
 
@@ -16,6 +16,7 @@ let identity; // changes with the user's permissions
 poll(async () => {
   const me = await call('Access/WhoAmI', { checks: [...topicActions.map(action => topicGrant(action, topic)), 'view'] });
   const { user, on, credential, grants, actions = [], allowed = [] } = me;
+  if (credential === 'login' && $('dialog.login')) location.reload(); // Another tab has logged in.
   const previous = identity;
   identity = JSON.stringify([user, on, grants]);
   if (previous && previous !== identity) forgetPermissions();
@@ -41,10 +42,13 @@ function offerPages(actions) {
 
 $('#log-in').addEventListener('click', () => login({ requested: true }));
 
+const slowLogoutMs = 5000;
+
 // The node responds once all nodes reject the session, which takes up to a minute if one is down.
 $('#log-out').addEventListener('click', async ({ target: button }) => {
   button.disabled = true;
   button.textContent = 'Logging out…';
+  const slow = setTimeout(() => explain('You may still be logged in', 'The node has not confirmed the log-out yet. Keep this page open, or delete the cookies of this site.'), slowLogoutMs);
   try {
     const response = await fetch('/v1/login', { method: 'DELETE' });
     if (response.ok) {
@@ -56,6 +60,7 @@ $('#log-out').addEventListener('click', async ({ target: button }) => {
   } catch {
     explain('You may still be logged in', 'This node is not responding. Try again, or delete the cookies of this site.');
   }
+  clearTimeout(slow);
   button.disabled = false;
   button.textContent = 'Log out';
 });
