@@ -154,10 +154,12 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Starts a worker, which first applies the settings and cron rules of the queues. A free slot
-   * takes a job of the first queue that has one ready. With weights, as in `[[events, 4], [reports, 1]]`,
-   * the queues that have jobs share the starts in that proportion.
+   * takes a job of the first queue that has one ready.
    * The worker ends if it cannot apply the settings, or if all its queues are deleted or forbidden.
    */
+  serve(queues: readonly Queue[], options?: ServeOptions): Worker;
+  /** With weights, as in `[[events, 4], [reports, 1]]`, the queues that have jobs share the starts. */
+  serve(queues: readonly Queue[] | readonly WeightedQueue[], options?: ServeOptions): Worker;
   serve(queues: readonly Queue[] | readonly WeightedQueue[], options: ServeOptions = {}): Worker {
     return this.#startWorker(taskSources(this, this.#keyspace, queues, options), options);
   }
