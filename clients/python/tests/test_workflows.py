@@ -473,7 +473,7 @@ def test_result_of_a_child_is_copied_after_a_day(almanac_node, until, logged, re
         assert 'the result of child 1 of "children all" is missing' in error_of(handle)
 
 
-def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, monkeypatch, logged):
+def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, until, monkeypatch, logged):
     handoffs = []
     ran = []
     original = bridge._Call.__init__
@@ -494,6 +494,9 @@ def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, mon
                 flow.receive("continue")
             flow.step(str(index), ran.append, index)
 
+    # Each step waits for a commit, so one deadline for all of them would measure the machine.
+    for steps in range(100, 901, 100):
+        until(lambda steps=steps: len(ran) >= steps)
     asleep(endless)
     endless.send_signal("continue")
     assert "1,000 entries (let a long loop return flow.restart" in error_of(endless)
