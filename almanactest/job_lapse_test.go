@@ -1,7 +1,9 @@
 package almanactest_test
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -54,6 +56,42 @@ func TestLapsedJobLeavesItsIDToANewOne(t *testing.T) {
 		w.wantResult(h, 3)
 	}
 	w.wantEffects("3 3 3 3")
+	equal(t, len(w.list(mail.Jobs(client.StatusExpired))), 4)
+}
+
+func TestLapsedJobThatHasFailedLeavesItsIDToAUniqueOne(t *testing.T) {
+	w := startWorkflows(t)
+	unique := double.Using(client.EnqueueOptions{ID: "a", Unique: client.UniqueWhileUnfinished, Expires: time.Hour})
+	first := w.enqueue(unique, 1)
+	w.serve(double.Handler(func(ctx context.Context, n int) (int, error) {
+		if n == 1 {
+			return 0, cmp.Or(mail.Pause(ctx, w.c), client.Retry(time.Minute, errors.New("down")))
+		}
+		return n, nil
+	}))
+	w.await(first, almanacv1.JobStatus_JOB_STATUS_BACKOFF)
+	w.Advance(2 * time.Hour)
+	second := w.enqueue(unique, 2)
+	equal(t, mail.Resume(w.ctx, w.c), nil)
+	w.wantResult(second, 2)
+}
+
+func TestExpiryCountsFromADueTimeThatHasPassed(t *testing.T) {
+	w := startWorkflows(t)
+	options := client.EnqueueOptions{Due: time.Now().Add(-time.Hour), Expires: 2 * time.Hour}
+	timely := w.enqueue(double.Using(options), 1)
+	options.Expires = time.Minute
+	late := []client.Handle[int]{w.enqueue(double.Using(options), 2), {}}
+	must(w.c.Update(w.ctx, func(tx *client.Tx) (err error) {
+		options.Tx = tx
+		late[1], err = double.Using(options).Enqueue(w.ctx, w.c, 3)
+		return err
+	}))(t)
+	w.serve(double.Handler(func(_ context.Context, n int) (int, error) { return n, nil }))
+	w.wantResult(timely, 1)
+	for _, h := range late {
+		wantExpired(t, errorOf(h.Result(w.ctx)))
+	}
 }
 
 func TestScheduleWithoutOverlapDoesNotWaitForALapsedRun(t *testing.T) {

@@ -57,19 +57,21 @@ func (a *publisher) checkHolderInWindow(e *NewEvent, j *evaluation) error {
 	if err != nil {
 		return err
 	}
-	if holder != nil && expiresHeader.value(holder.Headers) != 0 {
+	if holder != nil && expiresHeader.stored(holder.Headers) != 0 {
 		groups, err := a.p.holdingGroups(a.v)
 		if err != nil {
 			return err
 		}
-		j.deadTask, err = a.lapsedHolder(e, groups, holder)
+		lapsed, err := a.supplants(e, groups, holder)
 		if err != nil {
 			return err
 		}
+		if lapsed {
+			j.deadTask = holder.Position
+			return nil
+		}
 	}
-	if j.deadTask == (base.Position{}) {
-		j.result = duplicateOf(j.taken.located)
-	}
+	j.result = duplicateOf(j.taken.located)
 	return nil
 }
 
@@ -83,7 +85,7 @@ func (a *publisher) checkUnfinishedHolder(e *NewEvent, j *evaluation, groups []G
 	if err != nil {
 		return err
 	}
-	lapsed, err := a.lapsedHolder(e, groups, holder)
+	lapsed, err := a.supplants(e, groups, holder)
 	if err != nil {
 		return err
 	}
@@ -100,7 +102,7 @@ func (a *publisher) checkUnfinishedHolder(e *NewEvent, j *evaluation, groups []G
 	case e.Replace && (holder.mutable(a.clockMS) || !IsWorkflow(holder.Headers)):
 	case e.Replace:
 		j.refuse(dueWorkflow(e.MessageID), at)
-	case lapsed != base.Position{}, dead && !windowDecides && !IsWorkflow(holder.Headers):
+	case lapsed, dead && !windowDecides && !IsWorkflow(holder.Headers):
 		j.deadTask = holder.Position
 	case enqueueOf(e.Headers).isRetryOf(first):
 		j.result = duplicateOf(at)

@@ -1,7 +1,9 @@
 package timeline
 
 import (
+	"cmp"
 	"slices"
+	"strconv"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -16,7 +18,7 @@ const TooLate Outcome = 20
 // ExpiryMS returns the last time at which a group may start an attempt of an event, or 0 if there
 // is no such limit. A job with a stored step may be half done, so it has none.
 func ExpiryMS(r storage.Reader, id base.PartitionID, g base.GroupID, e *Event) (int64, error) {
-	lifetimeMS := expiresHeader.value(e.Headers)
+	lifetimeMS := expiresHeader.stored(e.Headers)
 	if lifetimeMS == 0 {
 		return 0, nil
 	}
@@ -33,6 +35,22 @@ func ExpiryMS(r storage.Reader, id base.PartitionID, g base.GroupID, e *Event) (
 		return 0, err
 	}
 	return e.Position.DueMS + lifetimeMS, nil
+}
+
+// countExpiryFrom corrects the expiry of an event whose publisher has stated a due time, which may
+// be 0. If that has passed, the event is due now, but must not gain time.
+func (e *editor) countExpiryFrom(statedMS int64, ev *Event) {
+	if !e.rules.jobHeaders || statedMS == 0 || statedMS >= e.clockMS {
+		return
+	}
+	lifetimeMS := expiresHeader.stored(ev.Headers)
+	if lifetimeMS == 0 {
+		return
+	}
+	leftMS := cmp.Or(max(statedMS, 0)+lifetimeMS-e.clockMS, -1) // 0 would mean no expiry.
+	ev.Headers = slices.Clone(ev.Headers)
+	i := slices.IndexFunc(ev.Headers, func(h Header) bool { return h.Name == HeaderExpires })
+	ev.Headers[i].Value = strconv.AppendInt(nil, leftMS, 10)
 }
 
 // hasStartingSignal reports whether signalOrStart has promised its caller a run of this event.
@@ -69,6 +87,19 @@ func lateRetryError(last string) string {
 
 // expire ends a job as cancelled in this group. `listed` is true if it is in the retry list.
 func (s *settler) expire(e *Event, listed bool) error {
+	if err := s.recordExpiry(e); err != nil {
+		return err
+	}
+	if err := s.releaseExpiredID(e); err != nil {
+		return err
+	}
+	if !listed {
+		return nil
+	}
+	return s.removeRetry(e.Position)
+}
+
+func (s *settler) recordExpiry(e *Event) error {
 	r, err := s.records().get(e.Position)
 	if err != nil {
 		return err
@@ -82,16 +113,7 @@ func (s *settler) expire(e *Event, listed bool) error {
 	r.expired = true
 	r.onlyAttempts = false
 	r.end(StatusCancelled, s.clockMS)
-	if err := s.records().put(r); err != nil {
-		return err
-	}
-	if err := s.releaseExpiredID(e); err != nil {
-		return err
-	}
-	if !listed {
-		return nil
-	}
-	return s.removeRetry(e.Position)
+	return s.records().put(r)
 }
 
 // releaseExpiredID frees a job's ID, as a cancel does, unless another group may have done its work.

@@ -12,56 +12,98 @@ import (
 // running. A leader records a delivery only after some time, and may first have to be elected.
 const lapseDelayMS = 10_000
 
-// lapsed reports whether an event has lapsed in all the given groups before a time.
-func (p *partition) lapsed(r storage.Reader, groups []Group, e *Event, beforeMS int64) (bool, error) {
-	lifetimeMS := expiresHeader.value(e.Headers)
+// lapse is how a job will end once a leader reaches it.
+type lapse uint8
+
+const (
+	notLapsed lapse = iota
+	willDie         // it has failed before
+	willExpire
+)
+
+// lapseOf returns what holds for an event in all the given groups, by its expiry before a time.
+func (p *partition) lapseOf(r storage.Reader, groups []Group, e *Event, beforeMS int64) (lapse, error) {
+	lifetimeMS := expiresHeader.stored(e.Headers)
 	if lifetimeMS == 0 || e.Position.DueMS+lifetimeMS >= beforeMS || e.Flags.Withdrawn() {
-		return false, nil
+		return notLapsed, nil
 	}
-	if len(groups) == 0 {
-		promised, err := p.hasStartingSignal(r, e)
-		return !promised, err
+	promised, err := p.hasStartingSignal(r, e)
+	if err != nil || promised {
+		return notLapsed, err
 	}
+	all := willExpire
 	for i := range groups {
-		expires, err := p.expiresAtItsTurn(r, &groups[i], e)
-		if err != nil || !expires {
-			return false, err
+		one, err := p.lapseInGroup(r, &groups[i], e)
+		if err != nil {
+			return notLapsed, err
 		}
+		all = min(all, one)
 	}
-	return true, nil
+	return all, nil
 }
 
-// expiresAtItsTurn reports whether a group will end a late event as expired.
-func (p *partition) expiresAtItsTurn(r storage.Reader, g *Group, e *Event) (bool, error) {
+func (p *partition) lapseInGroup(r storage.Reader, g *Group, e *Event) (lapse, error) {
 	state, err := p.deliveryState(r, g, e.Position)
 	if err != nil || !state.isOpen() {
-		return false, err
-	}
-	entry, _, err := p.readRetry(r, g.Group, e.Position)
-	if err != nil || entry.Replayed || entry.Taken() > 0 {
-		return false, err
+		return notLapsed, err
 	}
 	_, assigned, err := r.Get(p.assignmentKey(g.Group, e.Position))
 	if err != nil || assigned {
-		return false, err
+		return notLapsed, err
 	}
-	expiryMS, err := ExpiryMS(r, p.id, g.Group, e)
-	return expiryMS != 0, err
+	record, err := p.readRecord(r, g.Group, e.Position)
+	if err != nil || record.started() {
+		return notLapsed, err
+	}
+	entry, _, err := p.readRetry(r, g.Group, e.Position)
+	if err != nil || entry.Replayed {
+		return notLapsed, err
+	}
+	if entry.Taken() > 0 {
+		return willDie, nil
+	}
+	return willExpire, nil
 }
 
-// lapsedHolder returns the position of the job with a new event's name, if that job has lapsed. The
-// publish then cancels it, or neither of the two would run.
-func (a *publisher) lapsedHolder(e *NewEvent, groups []Group, holder *Event) (base.Position, error) {
+// supplants reports whether a new event must cancel the job with its name, because that has lapsed
+// and neither of the two would run. If the job has only just started, the new one waits for its end.
+func (a *publisher) supplants(e *NewEvent, groups []Group, holder *Event) (bool, error) {
 	if e.Replace || enqueueOf(e.Headers).isRetryOf(enqueueOf(holder.Headers)) {
-		return base.Position{}, nil
+		return false, nil
 	}
-	beforeMS := a.clockMS - lapseDelayMS
-	if e.UniqueWhileUnfinished {
-		beforeMS = a.clockMS // If the holder has only just started, the new job waits for its end.
+	end, err := a.p.lapseOf(a.v, groups, holder, a.clockMS)
+	// A dead job, too, leaves its ID only to a unique one.
+	return end == willExpire || (end == willDie && e.UniqueWhileUnfinished), err
+}
+
+// recordLapse keeps a supplanted job among the expired ones. The caller must then cancel it.
+func (e *editor) recordLapse(pos base.Position) error {
+	if !e.rules.jobHeaders {
+		return nil
 	}
-	lapsed, err := a.p.lapsed(a.v, groups, holder, beforeMS)
-	if err != nil || !lapsed {
-		return base.Position{}, err
+	ev, err := e.eventAt(pos)
+	if err != nil || ev == nil {
+		return err
 	}
-	return holder.Position, nil
+	groups, err := e.p.liveGroups(e.v)
+	if err != nil {
+		return err
+	}
+	for _, g := range groups {
+		end, err := e.p.lapseOf(e.v, []Group{g}, ev, e.clockMS)
+		if err != nil {
+			return err
+		}
+		if end != willExpire {
+			continue
+		}
+		s := newSettler(e.Env, e.p, &g)
+		if err := s.recordExpiry(ev); err != nil {
+			return err
+		}
+		if err := e.p.writeGroup(e.v, &s.g); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -28,16 +28,19 @@ var (
 )
 
 // value returns 0 if the header is absent or invalid. An earlier release has stored any value.
-func (h jobHeader) value(headers []Header) int64 {
+func (h jobHeader) value(headers []Header) int64 { return max(h.stored(headers), 0) }
+
+// stored is like value, but also accepts a negative number, as countExpiryFrom can write.
+func (h jobHeader) stored(headers []Header) int64 {
 	text := headerValue(headers, h.name)
 	if len(text) == 0 {
 		return 0
 	}
-	n, err := strconv.ParseUint(string(text), 10, 63)
-	if err != nil || int64(n) > h.max {
+	n, err := strconv.ParseInt(string(text), 10, 64)
+	if err != nil || n > h.max || n < -h.max {
 		return 0
 	}
-	return int64(n)
+	return n
 }
 
 // CheckJobHeaders validates the options of a single job, and reports whether there are any. They

@@ -42,7 +42,7 @@ func (s *settler) cancelRecord(pos base.Position) error {
 	if err != nil {
 		return err
 	}
-	if r == nil {
+	if r == nil || r.expired {
 		return nil
 	}
 	state, err := s.p.deliveryState(s.v, &s.g, pos)

@@ -274,9 +274,10 @@ func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
 	if j.Status != StatusReady || !x.Lapses {
 		return j, nil
 	}
-	j.Expired, err = x.p.lapsed(x.r, []Group{x.g}, e, nowMS-lapseDelayMS)
-	if j.Expired {
+	end, err := x.p.lapseOf(x.r, []Group{x.g}, e, nowMS-lapseDelayMS)
+	if end == willExpire {
 		j.Status = StatusCancelled
+		j.Expired = true
 	}
 	return j, err
 }

@@ -306,6 +306,7 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 	if replaced || ev.Handle != (base.Position{}) {
 		outcome = OutcomeReplaced
 	}
+	a.countExpiryFrom(e.DueMS, &ev)
 	if err := a.add(j.dueMS, &ev); err != nil {
 		return err
 	}
@@ -325,6 +326,9 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 func (a *publisher) cancelDeadTask(pos base.Position) error {
 	if pos == (base.Position{}) {
 		return nil
+	}
+	if err := a.recordLapse(pos); err != nil {
+		return err
 	}
 	c, err := a.cancel(&Ref{Position: pos})
 	if err != nil {

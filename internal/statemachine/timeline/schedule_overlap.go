@@ -45,8 +45,8 @@ func (a *planner) unfinished(handle base.Position) (bool, error) {
 		return false, err
 	}
 	if a.rules.jobHeaders {
-		lapsed, err := a.p.lapsed(a.v, groups, run, a.clockMS-lapseDelayMS)
-		if err != nil || lapsed {
+		end, err := a.p.lapseOf(a.v, groups, run, a.clockMS-lapseDelayMS)
+		if err != nil || end != notLapsed {
 			return false, err
 		}
 	}

@@ -138,6 +138,7 @@ func (a *planner) publish(s *Schedule, runMS int64) (base.Position, error) {
 		run.Headers = append(run.Headers, s.seed(runMS))
 	}
 	ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}
+	a.countExpiryFrom(run.DueMS, &ev)
 	if err := a.add(dueMS(a.clockMS, &run), &ev); err != nil {
 		return base.Position{}, err
 	}

@@ -193,6 +193,11 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 			}
 		}
 		cancelsDeadTask := it.Publish != nil && !it.Publish.Replace
+		if cancelsDeadTask {
+			if err := a.recordLapse(it.at); err != nil {
+				return err
+			}
+		}
 		if it.IfUnfinished || cancelsDeadTask {
 			c, err := a.cancelLocked(it)
 			if err != nil {
@@ -261,6 +266,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				Headers:     to.Headers,
 				OnlyIf:      to.OnlyIf,
 			}
+			a.countExpiryFrom(to.DueMS, ev)
 			if to.Replace && a.rules.newestWins {
 				if err := a.replaceAtCommit(ev, &removed); err != nil {
 					return err
