@@ -107,6 +107,7 @@ var topicChanges = map[string][]string{
 var ungatedMethods = regexp.MustCompile(`^(grpc\.|` + strings.Join([]string{
 	`almanac.v1.(Access/(WhoAmI|Login|Logout)|Cluster/(Level|Routes)|Keyspaces/List|KV/Stream)`,
 	`almanac.v1.(Events/(ListTopics|DescribeTopic|ReceiveAny)|Transactions/(Begin|Turn))`,
+	`almanac.v1.(Jobs/Locate|Schedules/ListAll)`,
 	`cronos_db.(EventService/Ack|PartitionService/ListPartitions|ConsumerGroupService/(Get|Rebalance)ConsumerGroup)`,
 	`etcdserverpb.(KV/Txn|Watch/Watch|Lease/LeaseKeepAlive|Cluster/MemberList|Auth/Authenticate)`,
 }, "$|") + "$)")
