@@ -66,7 +66,7 @@ func (p *partition) lapseInGroup(r storage.Reader, g *Group, e *Event) (lapse, e
 }
 
 // supplants reports whether a new event must cancel the job with its name, because that has lapsed
-// and neither of the two would run. If the job has only just started, the new one waits for its end.
+// and neither of the two would run. If it has only just started, the new one waits for its end.
 func (a *publisher) supplants(e *NewEvent, groups []Group, holder *Event) (bool, error) {
 	if e.Replace || enqueueOf(e.Headers).isRetryOf(enqueueOf(holder.Headers)) {
 		return false, nil
