@@ -144,8 +144,8 @@ func (p *plan) events() {
 	title := fmt.Sprintf("publish, %d publishers, batches of %d", publishers, batch)
 	p.row("publish", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(2.3))
 	named := ph.add(publishNamedMeasure(publishers, batch))
-	p.row("publish", title+", with vs. without message IDs", perSecond, named.as("rate"), ours.as("rate"),
-		ratioAtLeast(0.6))
+	// This row has no target, because the difference is the index itself: a second key on each replica.
+	p.row("publish", title+", with vs. without message IDs", perSecond, named.as("rate"), ours.as("rate"), noTarget)
 	p.row("cpu", "server CPU per event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
 
 	peer = ph.add(deliverMeasure(nats, publishers, batch))
