@@ -13,7 +13,7 @@ import (
 // headlineCallers is the same for all rows with single calls, so that readers can compare those.
 const headlineCallers = 64
 
-// headline lists the measures and the rows of the README's table.
+// headline lists the measures and the rows of the table of main results.
 type headline struct {
 	phases []phase
 	rows   []headlineRow

@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
-// The command headline measures the README's table in one run.
+// The command headline measures the main results in one run.
 const headlineCommand = "headline"
 
 // headlineSettings are the values of the command's flags.

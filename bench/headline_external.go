@@ -36,7 +36,7 @@ func clientMeasure(name, phase string) measure {
 	return measure{system: external, name: name + ", " + phase, run: run}
 }
 
-// headlineOverloadCommand is the part of the command saturation that the README's table needs. It
+// headlineOverloadCommand is the part of the command saturation that the main results need. It
 // prints its figures as JSON.
 const headlineOverloadCommand = "headline-overload"
 

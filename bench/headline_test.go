@@ -102,7 +102,7 @@ func TestOverloadFiguresCompareHighestLoadWithLowest(t *testing.T) {
 	}
 }
 
-// tableIn returns the lines of the README's table in a text.
+// tableIn returns the lines of the table of main results in a text.
 func tableIn(text string) []string {
 	_, rest, _ := strings.Cut(text, "\n| workload | callers | nodes |")
 	table, _, _ := strings.Cut(rest, "\n\n")
@@ -118,14 +118,17 @@ func TestPagesShowTheRowsOfTheHeadline(t *testing.T) {
 		}
 		pages = append(pages, tableIn(string(page)))
 	}
-	if !slices.Equal(pages[0], pages[1]) {
-		t.Error("the README and the benchmarks page have different tables")
+	readme, benchmarks := pages[0], pages[1]
+	for _, row := range readme {
+		if !slices.Contains(benchmarks, row) {
+			t.Errorf("the benchmarks page lacks this row of the README: %s", row)
+		}
 	}
 	sameLoad := func(a, b string) bool {
 		return slices.Equal(strings.Split(a, "|")[:4], strings.Split(b, "|")[:4])
 	}
 	want := tableIn(newHeadline(true).table(nil))
-	if len(pages[0]) != len(want) || !slices.EqualFunc(pages[0][2:], want[2:], sameLoad) {
-		t.Errorf("the README's table must have the workloads, callers and nodes of:\n%s", strings.Join(want, "\n"))
+	if len(benchmarks) != len(want) || !slices.EqualFunc(benchmarks[2:], want[2:], sameLoad) {
+		t.Errorf("the benchmarks page must have the workloads, callers and nodes of:\n%s", strings.Join(want, "\n"))
 	}
 }

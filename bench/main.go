@@ -6,7 +6,7 @@
 //	cd bench && go run . -only put,get -repeat 1
 //	cd bench && go run . -only failover -n 5
 //	cd bench && go run . -against HEAD~1 -only put # check the last commit for regressions
-//	cd bench && go run . headline                 # the README's table; needs root
+//	cd bench && go run . headline                 # the main results; needs root
 //	cd bench && go run . growth                   # 3 to 7 nodes with capped links; needs root
 //	cd bench && go run . saturation               # ever more callers on capped links; needs root
 //
@@ -73,7 +73,7 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags.SetOutput(w)
 	flags.Usage = func() {
 		fmt.Fprintln(w, "Usage: bench [flags]")
-		fmt.Fprintf(w, "       bench %s [flags], for the README's table\n", headlineCommand)
+		fmt.Fprintf(w, "       bench %s [flags], for the main results\n", headlineCommand)
 		fmt.Fprintf(w, "       bench %s|%s [flags], for a cluster with capped links\n", growthCommand, saturationCommand)
 		flags.PrintDefaults()
 	}
