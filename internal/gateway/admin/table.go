@@ -78,9 +78,8 @@ var (
 	nodeMemoryLimit = read("almanac_node_memory_limit_bytes", gauge, "bytes", nil,
 		"Memory budget set by --memory.")
 	memoryBudget = read("almanac_memory_budget_bytes", gauge, "bytes", []string{"part"},
-		"Memory budget of each component: `block_cache`, `memtables`, `queues` (send queues to other nodes) or "+
-			"`heads` (the cache of the newest key versions). The `queues` budget applies separately to each peer and "+
-			"message class.")
+		"Share of the memory budget that each component has. The share `queues` (send queues to other nodes) applies "+
+			"separately to each peer and message class.")
 	memoryUsed = read("almanac_memory_used_bytes", gauge, "bytes", []string{"part"},
 		"Memory that each component uses. Components that do not measure their usage are omitted.")
 	nodeDiskSize = read("almanac_node_disk_size_bytes", gauge, "bytes", nil,
