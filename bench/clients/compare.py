@@ -26,6 +26,8 @@ lone-result, one caller awaits each result from a worker with ten slots in the s
 
 sleep puts a million workflows to sleep on a node with 512 MiB, and then watches the node. It takes
 minutes, so only `--table sleep` runs it.
+
+`--table costs` has its own drivers, which costs.py describes.
 """
 
 import argparse
@@ -38,6 +40,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from costs import COST_CLIENTS, print_costs
 from servers import server
 
 # Each row has a name, a title, the language of its driver, and the driver's name for the system.
@@ -65,8 +68,8 @@ Row = tuple[str, str, Callable[[str], Any]]
 
 def measure(driver: list[str], system: str, phase: str, seconds: int) -> Any:
     timeout = 1800 if phase == "sleep" else 120 + 10 * seconds
-    with server(system, phase) as address:
-        output = subprocess.check_output([*driver, system, address, phase, str(seconds)], timeout=timeout)
+    with server(system, phase) as running:
+        output = subprocess.check_output([*driver, system, running.address, phase, str(seconds)], timeout=timeout)
     return json.loads(output.splitlines()[-1])
 
 
@@ -149,16 +152,20 @@ TABLES = {**DEFAULT_TABLES, "sleep": print_sleep}
 
 
 def main() -> None:
-    names = sorted({name for name, *_ in ROWS})
+    names = sorted({name for name, *_ in ROWS} | set(COST_CLIENTS))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("node_driver", help="the path of the installed driver.mjs")
     parser.add_argument("--seconds", type=int, default=5, help="the length of each phase")
     parser.add_argument("--only", type=lambda text: text.split(","), default=names, help=f"some of {','.join(names)}")
-    parser.add_argument("--table", choices=TABLES, help="print only this table")
+    parser.add_argument("--table", choices=[*TABLES, "costs"], help="print only this table")
+    parser.add_argument("--scale", type=float, default=1, help="a factor for the sizes in the table costs")
     parser.add_argument("--rate", metavar="PHASE", help="print only the rate of this phase, for the first system")
     options = parser.parse_args()
     if unknown := set(options.only) - set(names):
         parser.error(f"unknown systems: {', '.join(sorted(unknown))}")
+    if options.table == "costs":
+        print_costs(Path(options.node_driver).parent, options.only, options.scale)
+        return
     drivers = {
         "node": ["node", options.node_driver],
         "python": [sys.executable, str(Path(__file__).with_name("driver.py"))],

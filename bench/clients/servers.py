@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from almanac import Almanac
 
@@ -26,6 +27,12 @@ admin.bind-address = "127.0.0.1:{admin}"
 """
 
 
+class Server(NamedTuple):
+    pid: int
+    address: str
+    grpc_address: str  # only for Almanac
+
+
 def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
         listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
@@ -33,8 +40,8 @@ def free_ports(count: int) -> list[int]:
 
 
 @contextmanager
-def server(system: str, phase: str) -> Iterator[str]:
-    """Run the system's server, which fsyncs every write, and yield its address."""
+def server(system: str, phase: str) -> Iterator[Server]:
+    """Run the system's server, which fsyncs every write."""
     port, grpc, peer = free_ports(3)
     address, is_almanac = f"127.0.0.1:{port}", system.startswith("almanac")
     with tempfile.TemporaryDirectory() as data, tempfile.TemporaryFile("w+") as log:
@@ -57,7 +64,8 @@ def server(system: str, phase: str) -> Iterator[str]:
         else:
             command = ["redis-server", "--dir", data, "--bind", "127.0.0.1", "--port", str(port)]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-        with subprocess.Popen(command, stdout=log, stderr=log, user=user, cwd=data) as process:
+        env = os.environ | {"ALMANAC_TEST_FOUND_AT_ONCE": "1"}  # See localcluster.FoundAtOnce.
+        with subprocess.Popen(command, stdout=log, stderr=log, user=user, cwd=data, env=env) as process:
             try:
                 while not ready(system, port):
                     if process.poll() is not None:
@@ -67,7 +75,7 @@ def server(system: str, phase: str) -> Iterator[str]:
                 if is_almanac:
                     with Almanac(address) as almanac:
                         almanac.create_topic("bench")
-                yield address
+                yield Server(process.pid, address, f"127.0.0.1:{grpc}")
             finally:
                 process.send_signal(stop)
 
