@@ -740,7 +740,11 @@ type WorkflowSuspension struct {
 	// Whether the record was cancelling.
 	Cancelling bool `protobuf:"varint,3,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
 	// When the suspension ends at the latest; 0 if there is no such time. It never exceeds 365 days.
-	UntilMs       int64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	UntilMs int64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	// The suspension also ends once all jobs of one element have ended. That is only a hint, so
+	// until_ms must be the time of the next poll. From feature level 10, the node watches up to 16
+	// elements, for a minute at most. It skips those that Await would reject.
+	Children      []*AwaitedChildren `protobuf:"bytes,5,rep,name=children,proto3" json:"children,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -803,6 +807,77 @@ func (x *WorkflowSuspension) GetUntilMs() int64 {
 	return 0
 }
 
+func (x *WorkflowSuspension) GetChildren() []*AwaitedChildren {
+	if x != nil {
+		return x.Children
+	}
+	return nil
+}
+
+// AwaitedChildren names unfinished children of one call of a workflow.
+type AwaitedChildren struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the children's topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of their group.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Their events, at most 1,000. The node reads them one at a time, so name only the last few.
+	Events        []*EventRef `protobuf:"bytes,3,rep,name=events,proto3" json:"events,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AwaitedChildren) Reset() {
+	*x = AwaitedChildren{}
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AwaitedChildren) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AwaitedChildren) ProtoMessage() {}
+
+func (x *AwaitedChildren) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AwaitedChildren.ProtoReflect.Descriptor instead.
+func (*AwaitedChildren) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *AwaitedChildren) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *AwaitedChildren) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *AwaitedChildren) GetEvents() []*EventRef {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
 // RecordsWriteRequest changes the records of one group's jobs.
 type RecordsWriteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -818,7 +893,7 @@ type RecordsWriteRequest struct {
 
 func (x *RecordsWriteRequest) Reset() {
 	*x = RecordsWriteRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +905,7 @@ func (x *RecordsWriteRequest) String() string {
 func (*RecordsWriteRequest) ProtoMessage() {}
 
 func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +918,7 @@ func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteRequest.ProtoReflect.Descriptor instead.
 func (*RecordsWriteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RecordsWriteRequest) GetTopic() string {
@@ -878,7 +953,7 @@ type RecordsWriteResponse struct {
 
 func (x *RecordsWriteResponse) Reset() {
 	*x = RecordsWriteResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +965,7 @@ func (x *RecordsWriteResponse) String() string {
 func (*RecordsWriteResponse) ProtoMessage() {}
 
 func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +978,7 @@ func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteResponse.ProtoReflect.Descriptor instead.
 func (*RecordsWriteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RecordsWriteResponse) GetResults() []*RecordWritten {
@@ -926,7 +1001,7 @@ type RecordWritten struct {
 
 func (x *RecordWritten) Reset() {
 	*x = RecordWritten{}
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +1013,7 @@ func (x *RecordWritten) String() string {
 func (*RecordWritten) ProtoMessage() {}
 
 func (x *RecordWritten) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +1026,7 @@ func (x *RecordWritten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordWritten.ProtoReflect.Descriptor instead.
 func (*RecordWritten) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RecordWritten) GetOutcome() RecordOutcome {
@@ -988,7 +1063,7 @@ type TxnStep struct {
 
 func (x *TxnStep) Reset() {
 	*x = TxnStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +1075,7 @@ func (x *TxnStep) String() string {
 func (*TxnStep) ProtoMessage() {}
 
 func (x *TxnStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +1088,7 @@ func (x *TxnStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnStep.ProtoReflect.Descriptor instead.
 func (*TxnStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TxnStep) GetTopic() string {
@@ -1097,7 +1172,7 @@ type JobRecord struct {
 
 func (x *JobRecord) Reset() {
 	*x = JobRecord{}
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1184,7 @@ func (x *JobRecord) String() string {
 func (*JobRecord) ProtoMessage() {}
 
 func (x *JobRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1197,7 @@ func (x *JobRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRecord.ProtoReflect.Descriptor instead.
 func (*JobRecord) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *JobRecord) GetIndex() uint32 {
@@ -1263,7 +1338,7 @@ type JobAttempt struct {
 
 func (x *JobAttempt) Reset() {
 	*x = JobAttempt{}
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1350,7 @@ func (x *JobAttempt) String() string {
 func (*JobAttempt) ProtoMessage() {}
 
 func (x *JobAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1363,7 @@ func (x *JobAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobAttempt.ProtoReflect.Descriptor instead.
 func (*JobAttempt) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *JobAttempt) GetStartedMs() int64 {
@@ -1345,7 +1420,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1432,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1370,7 +1445,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *JobStep) GetName() string {
@@ -1425,7 +1500,7 @@ type RecordsLoadRequest struct {
 
 func (x *RecordsLoadRequest) Reset() {
 	*x = RecordsLoadRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1512,7 @@ func (x *RecordsLoadRequest) String() string {
 func (*RecordsLoadRequest) ProtoMessage() {}
 
 func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1525,7 @@ func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadRequest.ProtoReflect.Descriptor instead.
 func (*RecordsLoadRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RecordsLoadRequest) GetTopic() string {
@@ -1493,7 +1568,7 @@ type RecordsLoadResponse struct {
 
 func (x *RecordsLoadResponse) Reset() {
 	*x = RecordsLoadResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1505,7 +1580,7 @@ func (x *RecordsLoadResponse) String() string {
 func (*RecordsLoadResponse) ProtoMessage() {}
 
 func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1518,7 +1593,7 @@ func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadResponse.ProtoReflect.Descriptor instead.
 func (*RecordsLoadResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RecordsLoadResponse) GetRecords() []*JobRecord {
@@ -1548,7 +1623,7 @@ type RecordsAwaitRequest struct {
 
 func (x *RecordsAwaitRequest) Reset() {
 	*x = RecordsAwaitRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1560,7 +1635,7 @@ func (x *RecordsAwaitRequest) String() string {
 func (*RecordsAwaitRequest) ProtoMessage() {}
 
 func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1573,7 +1648,7 @@ func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitRequest.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RecordsAwaitRequest) GetTopic() string {
@@ -1624,7 +1699,7 @@ type RecordsAwaitResponse struct {
 
 func (x *RecordsAwaitResponse) Reset() {
 	*x = RecordsAwaitResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1711,7 @@ func (x *RecordsAwaitResponse) String() string {
 func (*RecordsAwaitResponse) ProtoMessage() {}
 
 func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1724,7 @@ func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitResponse.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RecordsAwaitResponse) GetRecords() []*JobRecord {
@@ -1686,7 +1761,7 @@ type RecordsDescribeRequest struct {
 
 func (x *RecordsDescribeRequest) Reset() {
 	*x = RecordsDescribeRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +1773,7 @@ func (x *RecordsDescribeRequest) String() string {
 func (*RecordsDescribeRequest) ProtoMessage() {}
 
 func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +1786,7 @@ func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeRequest.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RecordsDescribeRequest) GetTopic() string {
@@ -1762,7 +1837,7 @@ type RecordsDescribeResponse struct {
 
 func (x *RecordsDescribeResponse) Reset() {
 	*x = RecordsDescribeResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[16]
+	mi := &file_almanac_v1_records_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1774,7 +1849,7 @@ func (x *RecordsDescribeResponse) String() string {
 func (*RecordsDescribeResponse) ProtoMessage() {}
 
 func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[16]
+	mi := &file_almanac_v1_records_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1787,7 +1862,7 @@ func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeResponse.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RecordsDescribeResponse) GetRecord() *JobRecord {
@@ -1830,7 +1905,7 @@ type RecordsSignalRequest struct {
 
 func (x *RecordsSignalRequest) Reset() {
 	*x = RecordsSignalRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[17]
+	mi := &file_almanac_v1_records_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1842,7 +1917,7 @@ func (x *RecordsSignalRequest) String() string {
 func (*RecordsSignalRequest) ProtoMessage() {}
 
 func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[17]
+	mi := &file_almanac_v1_records_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1855,7 +1930,7 @@ func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalRequest.ProtoReflect.Descriptor instead.
 func (*RecordsSignalRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{17}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RecordsSignalRequest) GetTopic() string {
@@ -1918,7 +1993,7 @@ type RecordsSignalResponse struct {
 
 func (x *RecordsSignalResponse) Reset() {
 	*x = RecordsSignalResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[18]
+	mi := &file_almanac_v1_records_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1930,7 +2005,7 @@ func (x *RecordsSignalResponse) String() string {
 func (*RecordsSignalResponse) ProtoMessage() {}
 
 func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[18]
+	mi := &file_almanac_v1_records_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1943,7 +2018,7 @@ func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalResponse.ProtoReflect.Descriptor instead.
 func (*RecordsSignalResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{18}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RecordsSignalResponse) GetOutcome() RecordOutcome {
@@ -1980,14 +2055,19 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\asignals\x18\x02 \x03(\rR\asignals\"A\n" +
 	"\x0fWorkflowRestart\x12\x14\n" +
 	"\x05steps\x18\x01 \x01(\rR\x05steps\x12\x18\n" +
-	"\asignals\x18\x02 \x03(\rR\asignals\"\x7f\n" +
+	"\asignals\x18\x02 \x03(\rR\asignals\"\xc0\x01\n" +
 	"\x12WorkflowSuspension\x12\x14\n" +
 	"\x05steps\x18\x01 \x01(\rR\x05steps\x12\x18\n" +
 	"\asignals\x18\x02 \x01(\rR\asignals\x12\x1e\n" +
 	"\n" +
 	"cancelling\x18\x03 \x01(\bR\n" +
 	"cancelling\x12\x19\n" +
-	"\buntil_ms\x18\x04 \x01(\x03R\auntilMs\"r\n" +
+	"\buntil_ms\x18\x04 \x01(\x03R\auntilMs\x12?\n" +
+	"\bchildren\x18\x05 \x03(\v2\x1b.almanac.v1.AwaitedChildrenB\x06\xc0\xb6\xa8\x9a\x02\x00R\bchildren\"k\n" +
+	"\x0fAwaitedChildren\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12,\n" +
+	"\x06events\x18\x03 \x03(\v2\x14.almanac.v1.EventRefR\x06events\"r\n" +
 	"\x13RecordsWriteRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
@@ -2166,7 +2246,7 @@ func file_almanac_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_almanac_v1_records_proto_goTypes = []any{
 	(RecordAction)(0),               // 0: almanac.v1.RecordAction
 	(RecordOutcome)(0),              // 1: almanac.v1.RecordOutcome
@@ -2178,68 +2258,71 @@ var file_almanac_v1_records_proto_goTypes = []any{
 	(*WorkflowFinish)(nil),          // 7: almanac.v1.WorkflowFinish
 	(*WorkflowRestart)(nil),         // 8: almanac.v1.WorkflowRestart
 	(*WorkflowSuspension)(nil),      // 9: almanac.v1.WorkflowSuspension
-	(*RecordsWriteRequest)(nil),     // 10: almanac.v1.RecordsWriteRequest
-	(*RecordsWriteResponse)(nil),    // 11: almanac.v1.RecordsWriteResponse
-	(*RecordWritten)(nil),           // 12: almanac.v1.RecordWritten
-	(*TxnStep)(nil),                 // 13: almanac.v1.TxnStep
-	(*JobRecord)(nil),               // 14: almanac.v1.JobRecord
-	(*JobAttempt)(nil),              // 15: almanac.v1.JobAttempt
-	(*JobStep)(nil),                 // 16: almanac.v1.JobStep
-	(*RecordsLoadRequest)(nil),      // 17: almanac.v1.RecordsLoadRequest
-	(*RecordsLoadResponse)(nil),     // 18: almanac.v1.RecordsLoadResponse
-	(*RecordsAwaitRequest)(nil),     // 19: almanac.v1.RecordsAwaitRequest
-	(*RecordsAwaitResponse)(nil),    // 20: almanac.v1.RecordsAwaitResponse
-	(*RecordsDescribeRequest)(nil),  // 21: almanac.v1.RecordsDescribeRequest
-	(*RecordsDescribeResponse)(nil), // 22: almanac.v1.RecordsDescribeResponse
-	(*RecordsSignalRequest)(nil),    // 23: almanac.v1.RecordsSignalRequest
-	(*RecordsSignalResponse)(nil),   // 24: almanac.v1.RecordsSignalResponse
-	(*Error)(nil),                   // 25: almanac.v1.Error
+	(*AwaitedChildren)(nil),         // 10: almanac.v1.AwaitedChildren
+	(*RecordsWriteRequest)(nil),     // 11: almanac.v1.RecordsWriteRequest
+	(*RecordsWriteResponse)(nil),    // 12: almanac.v1.RecordsWriteResponse
+	(*RecordWritten)(nil),           // 13: almanac.v1.RecordWritten
+	(*TxnStep)(nil),                 // 14: almanac.v1.TxnStep
+	(*JobRecord)(nil),               // 15: almanac.v1.JobRecord
+	(*JobAttempt)(nil),              // 16: almanac.v1.JobAttempt
+	(*JobStep)(nil),                 // 17: almanac.v1.JobStep
+	(*RecordsLoadRequest)(nil),      // 18: almanac.v1.RecordsLoadRequest
+	(*RecordsLoadResponse)(nil),     // 19: almanac.v1.RecordsLoadResponse
+	(*RecordsAwaitRequest)(nil),     // 20: almanac.v1.RecordsAwaitRequest
+	(*RecordsAwaitResponse)(nil),    // 21: almanac.v1.RecordsAwaitResponse
+	(*RecordsDescribeRequest)(nil),  // 22: almanac.v1.RecordsDescribeRequest
+	(*RecordsDescribeResponse)(nil), // 23: almanac.v1.RecordsDescribeResponse
+	(*RecordsSignalRequest)(nil),    // 24: almanac.v1.RecordsSignalRequest
+	(*RecordsSignalResponse)(nil),   // 25: almanac.v1.RecordsSignalResponse
 	(*EventRef)(nil),                // 26: almanac.v1.EventRef
-	(*RequestId)(nil),               // 27: almanac.v1.RequestId
+	(*Error)(nil),                   // 27: almanac.v1.Error
+	(*RequestId)(nil),               // 28: almanac.v1.RequestId
 }
 var file_almanac_v1_records_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.RecordWrite.action:type_name -> almanac.v1.RecordAction
 	9,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
 	8,  // 2: almanac.v1.RecordWrite.restart:type_name -> almanac.v1.WorkflowRestart
 	7,  // 3: almanac.v1.RecordWrite.finish:type_name -> almanac.v1.WorkflowFinish
-	6,  // 4: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
-	12, // 5: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
-	1,  // 6: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
-	25, // 7: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
-	2,  // 8: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
-	16, // 9: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
-	16, // 10: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
-	15, // 11: almanac.v1.JobRecord.attempts:type_name -> almanac.v1.JobAttempt
-	4,  // 12: almanac.v1.JobRecord.waits_for:type_name -> almanac.v1.WaitReason
-	3,  // 13: almanac.v1.JobAttempt.outcome:type_name -> almanac.v1.AttemptOutcome
-	5,  // 14: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
-	26, // 15: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
-	14, // 16: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
-	26, // 17: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
-	14, // 18: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
-	26, // 19: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
-	14, // 20: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
-	26, // 21: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
-	26, // 22: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
-	27, // 23: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 24: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
-	10, // 25: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
-	17, // 26: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
-	19, // 27: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
-	19, // 28: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
-	21, // 29: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
-	23, // 30: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
-	11, // 31: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
-	18, // 32: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
-	20, // 33: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
-	20, // 34: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
-	22, // 35: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
-	24, // 36: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
-	31, // [31:37] is the sub-list for method output_type
-	25, // [25:31] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	10, // 4: almanac.v1.WorkflowSuspension.children:type_name -> almanac.v1.AwaitedChildren
+	26, // 5: almanac.v1.AwaitedChildren.events:type_name -> almanac.v1.EventRef
+	6,  // 6: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
+	13, // 7: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
+	1,  // 8: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
+	27, // 9: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
+	2,  // 10: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
+	17, // 11: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
+	17, // 12: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
+	16, // 13: almanac.v1.JobRecord.attempts:type_name -> almanac.v1.JobAttempt
+	4,  // 14: almanac.v1.JobRecord.waits_for:type_name -> almanac.v1.WaitReason
+	3,  // 15: almanac.v1.JobAttempt.outcome:type_name -> almanac.v1.AttemptOutcome
+	5,  // 16: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
+	26, // 17: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
+	15, // 18: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
+	26, // 19: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
+	15, // 20: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
+	26, // 21: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
+	15, // 22: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
+	26, // 23: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
+	26, // 24: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
+	28, // 25: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 26: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
+	11, // 27: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
+	18, // 28: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
+	20, // 29: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
+	20, // 30: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
+	22, // 31: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
+	24, // 32: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
+	12, // 33: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
+	19, // 34: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
+	21, // 35: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
+	21, // 36: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
+	23, // 37: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
+	25, // 38: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
+	33, // [33:39] is the sub-list for method output_type
+	27, // [27:33] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_records_proto_init() }
@@ -2252,15 +2335,15 @@ func file_almanac_v1_records_proto_init() {
 	file_almanac_v1_level_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_records_proto_msgTypes[0].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[8].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[13].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[9].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_records_proto_rawDesc), len(file_almanac_v1_records_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2063,7 +2063,14 @@ class WorkflowSuspension(Message):
     signals: b.int
     cancelling: b.bool
     until_ms: b.int
-    def __init__(self, *, steps: b.int | None = ..., signals: b.int | None = ..., cancelling: b.bool | None = ..., until_ms: b.int | None = ...) -> None: ...
+    children: MutableSequence[AwaitedChildren]
+    def __init__(self, *, steps: b.int | None = ..., signals: b.int | None = ..., cancelling: b.bool | None = ..., until_ms: b.int | None = ..., children: Iterable[AwaitedChildren] | None = ...) -> None: ...
+
+class AwaitedChildren(Message):
+    topic: b.str
+    group: b.str
+    events: MutableSequence[EventRef]
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ...) -> None: ...
 
 class RecordsWriteRequest(Message):
     topic: b.str

@@ -17,7 +17,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/records.proto.
  */
 export const file_almanac_v1_records: GenFile = /*@__PURE__*/
-  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi2QIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAggSMgoGZmluaXNoGAkgASgLMhouYWxtYW5hYy52MS5Xb3JrZmxvd0ZpbmlzaEIGwLaomgIAQggKBl92YWx1ZUIOCgxfZHVyYXRpb25fbXMiLgoOV29ya2Zsb3dGaW5pc2gSCwoDcnVuGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iMQoPV29ya2Zsb3dSZXN0YXJ0Eg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iWgoSV29ya2Zsb3dTdXNwZW5zaW9uEg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiABKA0SEgoKY2FuY2VsbGluZxgDIAEoCBIQCgh1bnRpbF9tcxgEIAEoAyJcChNSZWNvcmRzV3JpdGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEicKBndyaXRlcxgDIAMoCzIXLmFsbWFuYWMudjEuUmVjb3JkV3JpdGUiQgoUUmVjb3Jkc1dyaXRlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLmFsbWFuYWMudjEuUmVjb3JkV3JpdHRlbiJdCg1SZWNvcmRXcml0dGVuEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUSIAoFZXJyb3IYAiABKAsyES5hbG1hbmFjLnYxLkVycm9yIlkKB1R4blN0ZXASDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSEwoLZGVsaXZlcnlfaWQYAyABKAkSDAoEbmFtZRgEIAEoCRINCgV2YWx1ZRgFIAEoDCKuAwoJSm9iUmVjb3JkEg0KBWluZGV4GAEgASgNEiUKBnN0YXR1cxgCIAEoDjIVLmFsbWFuYWMudjEuSm9iU3RhdHVzEhMKBnJlc3VsdBgDIAEoDEgAiAEBEhAKCHByb2dyZXNzGAQgASgMEg0KBWVycm9yGAUgASgJEhAKCGZhaWx1cmVzGAYgASgNEg8KB25leHRfbXMYByABKAMSEAoIZW5kZWRfbXMYCCABKAMSDgoGbm93X21zGAkgASgDEgsKA2tleRgKIAEoCRIiCgVzdGVwcxgLIAMoCzITLmFsbWFuYWMudjEuSm9iU3RlcBIkCgdzaWduYWxzGAwgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEhIKCmNhbmNlbGxpbmcYDSABKAgSFAoMc2lnbmFsX2NvdW50GA4gASgNEigKCGF0dGVtcHRzGA8gAygLMhYuYWxtYW5hYy52MS5Kb2JBdHRlbXB0EikKCXdhaXRzX2ZvchgQIAEoDjIWLmFsbWFuYWMudjEuV2FpdFJlYXNvbhIPCgdleHBpcmVkGBEgASgIQgkKB19yZXN1bHQifgoKSm9iQXR0ZW1wdBISCgpzdGFydGVkX21zGAEgASgDEhAKCGVuZGVkX21zGAIgASgDEg4KBndvcmtlchgDIAEoCRIrCgdvdXRjb21lGAQgASgOMhouYWxtYW5hYy52MS5BdHRlbXB0T3V0Y29tZRINCgVlcnJvchgFIAEoCSJtCgdKb2JTdGVwEgwKBG5hbWUYASABKAkSJAoFc3RhdGUYAiABKA4yFS5hbG1hbmFjLnYxLlN0ZXBTdGF0ZRINCgV2YWx1ZRgDIAEoDBINCgVhdF9tcxgEIAEoAxIQCgh1bnRpbF9tcxgFIAEoAyJxChJSZWNvcmRzTG9hZFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIXCgdzdW1tYXJ5GAQgASgIQgbAtqiaAgciPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQimwEKE1JlY29yZHNBd2FpdFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIUCgd3YWl0X21zGAQgASgDSACIAQESHgoOYXdhaXRfYXR0ZW1wdHMYBSABKAhCBsC2qJoCAEIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCKMAQoWUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVldmVudBgDIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDQoFc3RlcHMYBCABKAgSIAoQYW55X29yZGVyaW5nX2tleRgFIAEoCEIGwLaomgIHImcKF1JlY29yZHNEZXNjcmliZVJlc3BvbnNlEiUKBnJlY29yZBgBIAEoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEiUKB21hdGNoZXMYAiADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIsIBChRSZWNvcmRzU2lnbmFsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIjCgVldmVudBgCIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDAoEbmFtZRgDIAEoCRINCgV2YWx1ZRgEIAEoDBIpCgpyZXF1ZXN0X2lkGAUgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQSFwoHc2VudF9tcxgGIAEoA0IGwLaomgIIEhUKBXN0YXJ0GAcgASgMQgbAtqiaAgAiQwoVUmVjb3Jkc1NpZ25hbFJlc3BvbnNlEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUq/AEKDFJlY29yZEFjdGlvbhIdChlSRUNPUkRfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFgoSUkVDT1JEX0FDVElPTl9TVEVQEAESFwoTUkVDT1JEX0FDVElPTl9TTEVFUBACEhYKElJFQ09SRF9BQ1RJT05fV0FJVBADEhkKFVJFQ09SRF9BQ1RJT05fU1VTUEVORBAEEhoKFlJFQ09SRF9BQ1RJT05fUFJPR1JFU1MQBRIYChRSRUNPUkRfQUNUSU9OX0ZJTklTSBAGEhgKFFJFQ09SRF9BQ1RJT05fQ0FOQ0VMEAcSGQoVUkVDT1JEX0FDVElPTl9SRVNUQVJUEAgq8wEKDVJlY29yZE91dGNvbWUSHgoaUkVDT1JEX09VVENPTUVfVU5TUEVDSUZJRUQQABIXChNSRUNPUkRfT1VUQ09NRV9ET05FEAESHAoYUkVDT1JEX09VVENPTUVfRFVQTElDQVRFEAISGgoWUkVDT1JEX09VVENPTUVfV0FJVElORxADEhoKFlJFQ09SRF9PVVRDT01FX0VMQVBTRUQQBBIcChhSRUNPUkRfT1VUQ09NRV9TSUdOQUxMRUQQBRIXChNSRUNPUkRfT1VUQ09NRV9MQVRFEAYSHAoYUkVDT1JEX09VVENPTUVfUkVTVEFSVEVEEAcqlwIKCUpvYlN0YXR1cxIaChZKT0JfU1RBVFVTX1VOU1BFQ0lGSUVEEAASFgoSSk9CX1NUQVRVU19QRU5ESU5HEAESFAoQSk9CX1NUQVRVU19SRUFEWRACEhYKEkpPQl9TVEFUVVNfUlVOTklORxADEhYKEkpPQl9TVEFUVVNfQkFDS09GRhAEEhYKEkpPQl9TVEFUVVNfU05PT1pFRBAFEhgKFEpPQl9TVEFUVVNfU1VDQ0VFREVEEAYSEwoPSk9CX1NUQVRVU19ERUFEEAcSGAoUSk9CX1NUQVRVU19DQU5DRUxMRUQQCBIXChNKT0JfU1RBVFVTX0ZJTklTSEVEEAkSFgoSSk9CX1NUQVRVU19VTktOT1dOEAoqhAIKDkF0dGVtcHRPdXRjb21lEh8KG0FUVEVNUFRfT1VUQ09NRV9VTlNQRUNJRklFRBAAEhsKF0FUVEVNUFRfT1VUQ09NRV9SVU5OSU5HEAESHQoZQVRURU1QVF9PVVRDT01FX1NVQ0NFRURFRBACEhoKFkFUVEVNUFRfT1VUQ09NRV9GQUlMRUQQAxIjCh9BVFRFTVBUX09VVENPTUVfTUlTU0VEX0RFQURMSU5FEAQSGAoUQVRURU1QVF9PVVRDT01FX0xPU1QQBRIbChdBVFRFTVBUX09VVENPTUVfU05PT1pFRBAGEh0KGUFUVEVNUFRfT1VUQ09NRV9DQU5DRUxMRUQQByrlAgoKV2FpdFJlYXNvbhIbChdXQUlUX1JFQVNPTl9VTlNQRUNJRklFRBAAEhgKFFdBSVRfUkVBU09OX0RVRV9USU1FEAESFwoTV0FJVF9SRUFTT05fQkFDS09GRhACEhYKEldBSVRfUkVBU09OX1NOT09aRRADEhUKEVdBSVRfUkVBU09OX1BBVVNFEAQSGAoUV0FJVF9SRUFTT05fREVBRF9LRVkQBRIZChVXQUlUX1JFQVNPTl9OT19XT1JLRVIQBhITCg9XQUlUX1JFQVNPTl9LRVkQBxIXChNXQUlUX1JFQVNPTl9TQU1FX0lEEAgSGgoWV0FJVF9SRUFTT05fUkFURV9MSU1JVBAJEiEKHVdBSVRfUkVBU09OX0NPTkNVUlJFTkNZX0xJTUlUEAoSGAoUV0FJVF9SRUFTT05fQ0FQQUNJVFkQCxIcChhXQUlUX1JFQVNPTl9CVVNZX1dPUktFUlMQDCq3AQoJU3RlcFN0YXRlEhoKFlNURVBfU1RBVEVfVU5TUEVDSUZJRUQQABITCg9TVEVQX1NUQVRFX0RPTkUQARIXChNTVEVQX1NUQVRFX1NMRUVQSU5HEAISFAoQU1RFUF9TVEFURV9TTEVQVBADEhYKElNURVBfU1RBVEVfV0FJVElORxAEEhgKFFNURVBfU1RBVEVfU0lHTkFMTEVEEAUSGAoUU1RFUF9TVEFURV9USU1FRF9PVVQQBjLfAwoHUmVjb3JkcxJKCgVXcml0ZRIfLmFsbWFuYWMudjEuUmVjb3Jkc1dyaXRlUmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc1dyaXRlUmVzcG9uc2USRwoETG9hZBIeLmFsbWFuYWMudjEuUmVjb3Jkc0xvYWRSZXF1ZXN0Gh8uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlc3BvbnNlEkoKBUF3YWl0Eh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZRJPCghBd2FpdEFsbBIfLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVzcG9uc2UwARJTCghEZXNjcmliZRIiLmFsbWFuYWMudjEuUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBojLmFsbWFuYWMudjEuUmVjb3Jkc0Rlc2NyaWJlUmVzcG9uc2USTQoGU2lnbmFsEiAuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVxdWVzdBohLmFsbWFuYWMudjEuUmVjb3Jkc1NpZ25hbFJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
+  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi2QIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAggSMgoGZmluaXNoGAkgASgLMhouYWxtYW5hYy52MS5Xb3JrZmxvd0ZpbmlzaEIGwLaomgIAQggKBl92YWx1ZUIOCgxfZHVyYXRpb25fbXMiLgoOV29ya2Zsb3dGaW5pc2gSCwoDcnVuGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iMQoPV29ya2Zsb3dSZXN0YXJ0Eg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiADKA0ikQEKEldvcmtmbG93U3VzcGVuc2lvbhINCgVzdGVwcxgBIAEoDRIPCgdzaWduYWxzGAIgASgNEhIKCmNhbmNlbGxpbmcYAyABKAgSEAoIdW50aWxfbXMYBCABKAMSNQoIY2hpbGRyZW4YBSADKAsyGy5hbG1hbmFjLnYxLkF3YWl0ZWRDaGlsZHJlbkIGwLaomgIAIlUKD0F3YWl0ZWRDaGlsZHJlbhINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIlwKE1JlY29yZHNXcml0ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJwoGd3JpdGVzGAMgAygLMhcuYWxtYW5hYy52MS5SZWNvcmRXcml0ZSJCChRSZWNvcmRzV3JpdGVSZXNwb25zZRIqCgdyZXN1bHRzGAEgAygLMhkuYWxtYW5hYy52MS5SZWNvcmRXcml0dGVuIl0KDVJlY29yZFdyaXR0ZW4SKgoHb3V0Y29tZRgBIAEoDjIZLmFsbWFuYWMudjEuUmVjb3JkT3V0Y29tZRIgCgVlcnJvchgCIAEoCzIRLmFsbWFuYWMudjEuRXJyb3IiWQoHVHhuU3RlcBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRITCgtkZWxpdmVyeV9pZBgDIAEoCRIMCgRuYW1lGAQgASgJEg0KBXZhbHVlGAUgASgMIq4DCglKb2JSZWNvcmQSDQoFaW5kZXgYASABKA0SJQoGc3RhdHVzGAIgASgOMhUuYWxtYW5hYy52MS5Kb2JTdGF0dXMSEwoGcmVzdWx0GAMgASgMSACIAQESEAoIcHJvZ3Jlc3MYBCABKAwSDQoFZXJyb3IYBSABKAkSEAoIZmFpbHVyZXMYBiABKA0SDwoHbmV4dF9tcxgHIAEoAxIQCghlbmRlZF9tcxgIIAEoAxIOCgZub3dfbXMYCSABKAMSCwoDa2V5GAogASgJEiIKBXN0ZXBzGAsgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEiQKB3NpZ25hbHMYDCADKAsyEy5hbG1hbmFjLnYxLkpvYlN0ZXASEgoKY2FuY2VsbGluZxgNIAEoCBIUCgxzaWduYWxfY291bnQYDiABKA0SKAoIYXR0ZW1wdHMYDyADKAsyFi5hbG1hbmFjLnYxLkpvYkF0dGVtcHQSKQoJd2FpdHNfZm9yGBAgASgOMhYuYWxtYW5hYy52MS5XYWl0UmVhc29uEg8KB2V4cGlyZWQYESABKAhCCQoHX3Jlc3VsdCJ+CgpKb2JBdHRlbXB0EhIKCnN0YXJ0ZWRfbXMYASABKAMSEAoIZW5kZWRfbXMYAiABKAMSDgoGd29ya2VyGAMgASgJEisKB291dGNvbWUYBCABKA4yGi5hbG1hbmFjLnYxLkF0dGVtcHRPdXRjb21lEg0KBWVycm9yGAUgASgJIm0KB0pvYlN0ZXASDAoEbmFtZRgBIAEoCRIkCgVzdGF0ZRgCIAEoDjIVLmFsbWFuYWMudjEuU3RlcFN0YXRlEg0KBXZhbHVlGAMgASgMEg0KBWF0X21zGAQgASgDEhAKCHVudGlsX21zGAUgASgDInEKElJlY29yZHNMb2FkUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhcKB3N1bW1hcnkYBCABKAhCBsC2qJoCByI9ChNSZWNvcmRzTG9hZFJlc3BvbnNlEiYKB3JlY29yZHMYASADKAsyFS5hbG1hbmFjLnYxLkpvYlJlY29yZCKbAQoTUmVjb3Jkc0F3YWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhQKB3dhaXRfbXMYBCABKANIAIgBARIeCg5hd2FpdF9hdHRlbXB0cxgFIAEoCEIGwLaomgIAQgoKCF93YWl0X21zIlIKFFJlY29yZHNBd2FpdFJlc3BvbnNlEiYKB3JlY29yZHMYASADKAsyFS5hbG1hbmFjLnYxLkpvYlJlY29yZBISCgppbmNvbXBsZXRlGAIgASgIIowBChZSZWNvcmRzRGVzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZhINCgVzdGVwcxgEIAEoCBIgChBhbnlfb3JkZXJpbmdfa2V5GAUgASgIQgbAtqiaAgciZwoXUmVjb3Jkc0Rlc2NyaWJlUmVzcG9uc2USJQoGcmVjb3JkGAEgASgLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSJQoHbWF0Y2hlcxgCIAMoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYiwgEKFFJlY29yZHNTaWduYWxSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKBWV2ZW50GAIgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIMCgRuYW1lGAMgASgJEg0KBXZhbHVlGAQgASgMEikKCnJlcXVlc3RfaWQYBSABKAsyFS5hbG1hbmFjLnYxLlJlcXVlc3RJZBIXCgdzZW50X21zGAYgASgDQgbAtqiaAggSFQoFc3RhcnQYByABKAxCBsC2qJoCACJDChVSZWNvcmRzU2lnbmFsUmVzcG9uc2USKgoHb3V0Y29tZRgBIAEoDjIZLmFsbWFuYWMudjEuUmVjb3JkT3V0Y29tZSr8AQoMUmVjb3JkQWN0aW9uEh0KGVJFQ09SRF9BQ1RJT05fVU5TUEVDSUZJRUQQABIWChJSRUNPUkRfQUNUSU9OX1NURVAQARIXChNSRUNPUkRfQUNUSU9OX1NMRUVQEAISFgoSUkVDT1JEX0FDVElPTl9XQUlUEAMSGQoVUkVDT1JEX0FDVElPTl9TVVNQRU5EEAQSGgoWUkVDT1JEX0FDVElPTl9QUk9HUkVTUxAFEhgKFFJFQ09SRF9BQ1RJT05fRklOSVNIEAYSGAoUUkVDT1JEX0FDVElPTl9DQU5DRUwQBxIZChVSRUNPUkRfQUNUSU9OX1JFU1RBUlQQCCrzAQoNUmVjb3JkT3V0Y29tZRIeChpSRUNPUkRfT1VUQ09NRV9VTlNQRUNJRklFRBAAEhcKE1JFQ09SRF9PVVRDT01FX0RPTkUQARIcChhSRUNPUkRfT1VUQ09NRV9EVVBMSUNBVEUQAhIaChZSRUNPUkRfT1VUQ09NRV9XQUlUSU5HEAMSGgoWUkVDT1JEX09VVENPTUVfRUxBUFNFRBAEEhwKGFJFQ09SRF9PVVRDT01FX1NJR05BTExFRBAFEhcKE1JFQ09SRF9PVVRDT01FX0xBVEUQBhIcChhSRUNPUkRfT1VUQ09NRV9SRVNUQVJURUQQByqXAgoJSm9iU3RhdHVzEhoKFkpPQl9TVEFUVVNfVU5TUEVDSUZJRUQQABIWChJKT0JfU1RBVFVTX1BFTkRJTkcQARIUChBKT0JfU1RBVFVTX1JFQURZEAISFgoSSk9CX1NUQVRVU19SVU5OSU5HEAMSFgoSSk9CX1NUQVRVU19CQUNLT0ZGEAQSFgoSSk9CX1NUQVRVU19TTk9PWkVEEAUSGAoUSk9CX1NUQVRVU19TVUNDRUVERUQQBhITCg9KT0JfU1RBVFVTX0RFQUQQBxIYChRKT0JfU1RBVFVTX0NBTkNFTExFRBAIEhcKE0pPQl9TVEFUVVNfRklOSVNIRUQQCRIWChJKT0JfU1RBVFVTX1VOS05PV04QCiqEAgoOQXR0ZW1wdE91dGNvbWUSHwobQVRURU1QVF9PVVRDT01FX1VOU1BFQ0lGSUVEEAASGwoXQVRURU1QVF9PVVRDT01FX1JVTk5JTkcQARIdChlBVFRFTVBUX09VVENPTUVfU1VDQ0VFREVEEAISGgoWQVRURU1QVF9PVVRDT01FX0ZBSUxFRBADEiMKH0FUVEVNUFRfT1VUQ09NRV9NSVNTRURfREVBRExJTkUQBBIYChRBVFRFTVBUX09VVENPTUVfTE9TVBAFEhsKF0FUVEVNUFRfT1VUQ09NRV9TTk9PWkVEEAYSHQoZQVRURU1QVF9PVVRDT01FX0NBTkNFTExFRBAHKuUCCgpXYWl0UmVhc29uEhsKF1dBSVRfUkVBU09OX1VOU1BFQ0lGSUVEEAASGAoUV0FJVF9SRUFTT05fRFVFX1RJTUUQARIXChNXQUlUX1JFQVNPTl9CQUNLT0ZGEAISFgoSV0FJVF9SRUFTT05fU05PT1pFEAMSFQoRV0FJVF9SRUFTT05fUEFVU0UQBBIYChRXQUlUX1JFQVNPTl9ERUFEX0tFWRAFEhkKFVdBSVRfUkVBU09OX05PX1dPUktFUhAGEhMKD1dBSVRfUkVBU09OX0tFWRAHEhcKE1dBSVRfUkVBU09OX1NBTUVfSUQQCBIaChZXQUlUX1JFQVNPTl9SQVRFX0xJTUlUEAkSIQodV0FJVF9SRUFTT05fQ09OQ1VSUkVOQ1lfTElNSVQQChIYChRXQUlUX1JFQVNPTl9DQVBBQ0lUWRALEhwKGFdBSVRfUkVBU09OX0JVU1lfV09SS0VSUxAMKrcBCglTdGVwU3RhdGUSGgoWU1RFUF9TVEFURV9VTlNQRUNJRklFRBAAEhMKD1NURVBfU1RBVEVfRE9ORRABEhcKE1NURVBfU1RBVEVfU0xFRVBJTkcQAhIUChBTVEVQX1NUQVRFX1NMRVBUEAMSFgoSU1RFUF9TVEFURV9XQUlUSU5HEAQSGAoUU1RFUF9TVEFURV9TSUdOQUxMRUQQBRIYChRTVEVQX1NUQVRFX1RJTUVEX09VVBAGMt8DCgdSZWNvcmRzEkoKBVdyaXRlEh8uYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXNwb25zZRJHCgRMb2FkEh4uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlcXVlc3QaHy5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVzcG9uc2USSgoFQXdhaXQSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlEk8KCEF3YWl0QWxsEh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZTABElMKCERlc2NyaWJlEiIuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXF1ZXN0GiMuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXNwb25zZRJNCgZTaWduYWwSIC5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXF1ZXN0GiEuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
 
 /**
  * RecordWrite is one change to a job's record. It must set only the fields that its action uses.
@@ -191,6 +191,15 @@ export type WorkflowSuspension = Message<"almanac.v1.WorkflowSuspension"> & {
    * @generated from field: int64 until_ms = 4;
    */
   untilMs: bigint;
+
+  /**
+   * The suspension also ends once all jobs of one element have ended. That is only a hint, so
+   * until_ms must be the time of the next poll. From feature level 10, the node watches up to 16
+   * elements, for a minute at most. It skips those that Await would reject.
+   *
+   * @generated from field: repeated almanac.v1.AwaitedChildren children = 5;
+   */
+  children: AwaitedChildren[];
 };
 
 /**
@@ -199,6 +208,41 @@ export type WorkflowSuspension = Message<"almanac.v1.WorkflowSuspension"> & {
  */
 export const WorkflowSuspensionSchema: GenMessage<WorkflowSuspension> = /*@__PURE__*/
   messageDesc(file_almanac_v1_records, 3);
+
+/**
+ * AwaitedChildren names unfinished children of one call of a workflow.
+ *
+ * @generated from message almanac.v1.AwaitedChildren
+ */
+export type AwaitedChildren = Message<"almanac.v1.AwaitedChildren"> & {
+  /**
+   * Name of the children's topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * Name of their group.
+   *
+   * @generated from field: string group = 2;
+   */
+  group: string;
+
+  /**
+   * Their events, at most 1,000. The node reads them one at a time, so name only the last few.
+   *
+   * @generated from field: repeated almanac.v1.EventRef events = 3;
+   */
+  events: EventRef[];
+};
+
+/**
+ * Describes the message almanac.v1.AwaitedChildren.
+ * Use `create(AwaitedChildrenSchema)` to create a new message.
+ */
+export const AwaitedChildrenSchema: GenMessage<AwaitedChildren> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_records, 4);
 
 /**
  * RecordsWriteRequest changes the records of one group's jobs.
@@ -233,7 +277,7 @@ export type RecordsWriteRequest = Message<"almanac.v1.RecordsWriteRequest"> & {
  * Use `create(RecordsWriteRequestSchema)` to create a new message.
  */
 export const RecordsWriteRequestSchema: GenMessage<RecordsWriteRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 4);
+  messageDesc(file_almanac_v1_records, 5);
 
 /**
  * RecordsWriteResponse is the response to RecordsWriteRequest.
@@ -254,7 +298,7 @@ export type RecordsWriteResponse = Message<"almanac.v1.RecordsWriteResponse"> & 
  * Use `create(RecordsWriteResponseSchema)` to create a new message.
  */
 export const RecordsWriteResponseSchema: GenMessage<RecordsWriteResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 5);
+  messageDesc(file_almanac_v1_records, 6);
 
 /**
  * RecordWritten is the result of one write.
@@ -282,7 +326,7 @@ export type RecordWritten = Message<"almanac.v1.RecordWritten"> & {
  * Use `create(RecordWrittenSchema)` to create a new message.
  */
 export const RecordWrittenSchema: GenMessage<RecordWritten> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 6);
+  messageDesc(file_almanac_v1_records, 7);
 
 /**
  * TxnStep stores a step in a transaction. If the name is taken or the job has ended, the whole
@@ -332,7 +376,7 @@ export type TxnStep = Message<"almanac.v1.TxnStep"> & {
  * Use `create(TxnStepSchema)` to create a new message.
  */
 export const TxnStepSchema: GenMessage<TxnStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 7);
+  messageDesc(file_almanac_v1_records, 8);
 
 /**
  * JobRecord is what the cluster knows about one job.
@@ -468,7 +512,7 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
  * Use `create(JobRecordSchema)` to create a new message.
  */
 export const JobRecordSchema: GenMessage<JobRecord> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 8);
+  messageDesc(file_almanac_v1_records, 9);
 
 /**
  * JobAttempt is one delivery of a job to a worker.
@@ -517,7 +561,7 @@ export type JobAttempt = Message<"almanac.v1.JobAttempt"> & {
  * Use `create(JobAttemptSchema)` to create a new message.
  */
 export const JobAttemptSchema: GenMessage<JobAttempt> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 9);
+  messageDesc(file_almanac_v1_records, 10);
 
 /**
  * JobStep is a step, sleep, wait or signal.
@@ -566,7 +610,7 @@ export type JobStep = Message<"almanac.v1.JobStep"> & {
  * Use `create(JobStepSchema)` to create a new message.
  */
 export const JobStepSchema: GenMessage<JobStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 10);
+  messageDesc(file_almanac_v1_records, 11);
 
 /**
  * RecordsLoadRequest asks for whole records.
@@ -608,7 +652,7 @@ export type RecordsLoadRequest = Message<"almanac.v1.RecordsLoadRequest"> & {
  * Use `create(RecordsLoadRequestSchema)` to create a new message.
  */
 export const RecordsLoadRequestSchema: GenMessage<RecordsLoadRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 11);
+  messageDesc(file_almanac_v1_records, 12);
 
 /**
  * RecordsLoadResponse is the response to RecordsLoadRequest.
@@ -630,7 +674,7 @@ export type RecordsLoadResponse = Message<"almanac.v1.RecordsLoadResponse"> & {
  * Use `create(RecordsLoadResponseSchema)` to create a new message.
  */
 export const RecordsLoadResponseSchema: GenMessage<RecordsLoadResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 12);
+  messageDesc(file_almanac_v1_records, 13);
 
 /**
  * RecordsAwaitRequest waits for the ends of jobs.
@@ -680,7 +724,7 @@ export type RecordsAwaitRequest = Message<"almanac.v1.RecordsAwaitRequest"> & {
  * Use `create(RecordsAwaitRequestSchema)` to create a new message.
  */
 export const RecordsAwaitRequestSchema: GenMessage<RecordsAwaitRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 13);
+  messageDesc(file_almanac_v1_records, 14);
 
 /**
  * RecordsAwaitResponse is the response to RecordsAwaitRequest.
@@ -708,7 +752,7 @@ export type RecordsAwaitResponse = Message<"almanac.v1.RecordsAwaitResponse"> & 
  * Use `create(RecordsAwaitResponseSchema)` to create a new message.
  */
 export const RecordsAwaitResponseSchema: GenMessage<RecordsAwaitResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 14);
+  messageDesc(file_almanac_v1_records, 15);
 
 /**
  * RecordsDescribeRequest asks for one job.
@@ -758,7 +802,7 @@ export type RecordsDescribeRequest = Message<"almanac.v1.RecordsDescribeRequest"
  * Use `create(RecordsDescribeRequestSchema)` to create a new message.
  */
 export const RecordsDescribeRequestSchema: GenMessage<RecordsDescribeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 15);
+  messageDesc(file_almanac_v1_records, 16);
 
 /**
  * RecordsDescribeResponse is the response to RecordsDescribeRequest.
@@ -786,7 +830,7 @@ export type RecordsDescribeResponse = Message<"almanac.v1.RecordsDescribeRespons
  * Use `create(RecordsDescribeResponseSchema)` to create a new message.
  */
 export const RecordsDescribeResponseSchema: GenMessage<RecordsDescribeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 16);
+  messageDesc(file_almanac_v1_records, 17);
 
 /**
  * RecordsSignalRequest sends a signal.
@@ -852,7 +896,7 @@ export type RecordsSignalRequest = Message<"almanac.v1.RecordsSignalRequest"> & 
  * Use `create(RecordsSignalRequestSchema)` to create a new message.
  */
 export const RecordsSignalRequestSchema: GenMessage<RecordsSignalRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 17);
+  messageDesc(file_almanac_v1_records, 18);
 
 /**
  * RecordsSignalResponse is the response to RecordsSignalRequest.
@@ -873,7 +917,7 @@ export type RecordsSignalResponse = Message<"almanac.v1.RecordsSignalResponse"> 
  * Use `create(RecordsSignalResponseSchema)` to create a new message.
  */
 export const RecordsSignalResponseSchema: GenMessage<RecordsSignalResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 18);
+  messageDesc(file_almanac_v1_records, 19);
 
 /**
  * RecordAction is the kind of a write.
