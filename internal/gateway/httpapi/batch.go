@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"encoding/binary"
 	"io"
 	"net/http"
 
@@ -15,14 +14,10 @@ import (
 )
 
 // A batch is a KV.Stream whose client sends one message. Concurrent calls thus share an HTTP
-// request, and each reply is still sent as soon as it is ready.
-
-// batchType is the media type of a batch's response. That is a sequence of StreamResponse messages,
-// each after its length in four big-endian bytes.
-const batchType = "application/x-protobuf-frames"
+// request, and each reply is still sent as soon as it is ready, in a frame with a StreamResponse.
 
 func isBatch(r *http.Request) bool {
-	return r.URL.Path == almanacv1.KV_Stream_FullMethodName && r.Header.Get("Accept") == batchType
+	return r.URL.Path == almanacv1.KV_Stream_FullMethodName && r.Header.Get("Accept") == framesType
 }
 
 // serveBatch executes the calls of the StreamRequest that `fill` reads. Like unary calls, they all
@@ -36,7 +31,7 @@ func (x *exchange) serveBatch(fill func(proto.Message) error) error {
 	if len(request.Calls) == 0 {
 		return fault.New(fault.Invalid, "a batch must have at least one call")
 	}
-	x.w.Header().Set("Content-Type", batchType)
+	x.w.Header().Set("Content-Type", framesType)
 	x.w.Header().Set("X-Accel-Buffering", "no")
 	s := x.streams[x.r.URL.Path]
 	info := &grpc.StreamServerInfo{FullMethod: x.r.URL.Path, IsClientStream: true, IsServerStream: true}
@@ -103,11 +98,10 @@ func (b *batchStream) SendMsg(m any) error {
 	for _, reply := range response.Replies {
 		b.omitIfLarge(reply)
 	}
-	frame, err := proto.MarshalOptions{}.MarshalAppend(make([]byte, 4), response)
+	frame, err := marshalFrame(response)
 	if err != nil {
 		return err
 	}
-	binary.BigEndian.PutUint32(frame, uint32(len(frame)-4))
 	if _, err := b.Write(frame); err != nil {
 		return err
 	}

@@ -48,7 +48,7 @@ func (x *exchange) trusted() bool { return x.opts.Admitted != nil && x.opts.Admi
 func (x *exchange) connect() error {
 	method, h := x.r.URL.Path, x.r.Header
 	if s, ok := x.streams[method]; ok && !s.clientStreams {
-		x.streamType, x.marksEnd = acceptedStreamType(h.Get("Accept")), acceptsEndMarker(h.Get("Accept"))
+		x.negotiateStream()
 	}
 	batch := isBatch(x.r) && x.streams[method].clientStreams
 	if _, ok := x.calls[method]; !ok && x.streamType == "" && !batch {

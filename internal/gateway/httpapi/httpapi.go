@@ -1,6 +1,7 @@
 // Package httpapi serves the almanac.v1 API over HTTP/1.1. Programs make unary calls with the
-// Connect protocol, and receive server streams as JSON lines or as server-sent events. For use with
-// curl, REST-style paths under /v1/ give access to keys, topics and a summary of the cluster.
+// Connect protocol, and receive server streams as binary frames, JSON lines or server-sent events.
+// For use with curl, REST-style paths under /v1/ give access to keys, topics and a summary of the
+// cluster.
 //
 // Every request goes to the same handlers as a gRPC request, so admission control, metrics and
 // errors behave the same. This package translates only the REST-style requests, and forwards all

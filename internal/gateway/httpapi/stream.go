@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"mime"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -15,21 +16,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// The media types of streaming responses: one JSON object per line, or server-sent events.
+// The media types of streams in JSON: one object per line, or server-sent events.
 const (
 	linesType  = "application/x-ndjson"
 	eventsType = "text/event-stream"
 )
 
-// acceptedStreamType returns the first streaming media type in an Accept header, or "" if there is
-// none.
-func acceptedStreamType(accept string) string {
+// firstAccepted returns the first of the offered media types that appears in an Accept header, and
+// its parameters. It returns "" if there is none.
+func firstAccepted(accept string, offered ...string) (mediaType string, params map[string]string) {
 	for part := range strings.SplitSeq(accept, ",") {
-		if t, _, _ := mime.ParseMediaType(part); t == linesType || t == eventsType {
-			return t
+		if t, params, _ := mime.ParseMediaType(part); slices.Contains(offered, t) {
+			return t, params
 		}
 	}
-	return ""
+	return "", nil
 }
 
 // endMarker is the last line of a complete stream, if the client has requested it. A proxy that
@@ -37,14 +38,11 @@ func acceptedStreamType(accept string) string {
 // protobuf field can have the marker's name.
 const endMarker = `{"@end":true}` + "\n"
 
-// acceptsEndMarker reports whether an Accept header has the parameter that requests endMarker.
-func acceptsEndMarker(accept string) bool {
-	for part := range strings.SplitSeq(accept, ",") {
-		if t, params, _ := mime.ParseMediaType(part); t == linesType || t == eventsType {
-			return params["end-marker"] == "true"
-		}
-	}
-	return false
+// negotiateStream chooses the format of a streaming Connect call.
+func (x *exchange) negotiateStream() {
+	mediaType, params := firstAccepted(x.r.Header.Get("Accept"), framesType, linesType, eventsType)
+	x.streamType = mediaType
+	x.marksEnd = mediaType == framesType || params["end-marker"] == "true"
 }
 
 // serveStream invokes a streaming method and flushes each message to the client as it arrives. The
@@ -84,6 +82,9 @@ func (x *exchange) proxied() bool {
 
 // encodeStreamMessage encodes and frames one message of a streaming Connect call.
 func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
+	if x.streamType == framesType {
+		return marshalFrame(m)
+	}
 	line, err := marshalLine(m)
 	return x.frame("", line), err
 }
@@ -152,13 +153,17 @@ func (x *exchange) acquireSlot(open *atomic.Int64, limit int, scope string) (rel
 // name, which is used only for server-sent events.
 func (x *exchange) frame(event string, line []byte) []byte {
 	line = printable.JSON(line)
-	if x.streamType != eventsType {
+	switch x.streamType {
+	case framesType: // Only the end of such a stream is in JSON.
+		return lastFrame(line)
+	case eventsType:
+		if event != "" {
+			event = "event: " + event + "\n"
+		}
+		return append([]byte(event+"data: "), append(line, '\n')...)
+	default:
 		return line
 	}
-	if event != "" {
-		event = "event: " + event + "\n"
-	}
-	return append([]byte(event+"data: "), append(line, '\n')...)
 }
 
 // errLimitReached ends a stream once the client has received as many items as it requested.
@@ -209,12 +214,14 @@ func (a *responseStream) RecvMsg(to any) error {
 }
 
 // SendMsg implements grpc.ServerStream.
-func (a *responseStream) SendMsg(m any) error {
-	readable, err := decode(m.(proto.Message))
-	if err != nil {
-		return err
+func (a *responseStream) SendMsg(m any) (err error) {
+	message := m.(proto.Message)
+	if a.streamType != framesType {
+		if message, err = decode(message); err != nil {
+			return err
+		}
 	}
-	err = a.send(readable)
+	err = a.send(message)
 	a.clientDone = errors.Is(err, errLimitReached)
 	return err
 }

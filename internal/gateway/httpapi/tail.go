@@ -48,7 +48,8 @@ func (x *exchange) tail(topic string) error {
 	if err != nil {
 		return err
 	}
-	x.streamType = cmp.Or(acceptedStreamType(x.r.Header.Get("Accept")), linesType)
+	accepted, _ := firstAccepted(x.r.Header.Get("Accept"), linesType, eventsType)
+	x.streamType = cmp.Or(accepted, linesType)
 	return x.serveStream(almanacv1.Events_Replay_FullMethodName, copyRequest(q), func(m proto.Message) ([]byte, error) {
 		piece := m.(*almanacv1.EventsReplayResponse)
 		id := base64.RawURLEncoding.EncodeToString(piece.GetToken())

@@ -74,7 +74,7 @@ func TestFloodIsRefusedBeforeDecoding(t *testing.T) {
 			body := strings.Repeat("\xff", size)
 			const refusal = "writes of this size"
 			do(t, s, "POST", publishURL, body, protoType).wants(t, 429, refusal)
-			do(t, s, "POST", almanacv1.KV_Stream_FullMethodName, body, protoType, "Accept: "+batchType).
+			do(t, s, "POST", almanacv1.KV_Stream_FullMethodName, body, protoType, "Accept: "+framesType).
 				wants(t, 429, refusal)
 			do(t, s, "PUT", "/v1/kv/default/k", body).wants(t, 429, refusal)
 

@@ -4,6 +4,7 @@ package clients
 
 import (
 	"bufio"
+	"encoding/binary"
 	"io"
 	"maps"
 	"net/http"
@@ -14,7 +15,7 @@ import (
 
 // faults decides which messages the proxies of one client lose. It counts instead of drawing random
 // numbers, so that every run of a scenario meets every kind of fault.
-type faults struct{ requests, lines, chunks atomic.Int64 }
+type faults struct{ requests, messages, chunks atomic.Int64 }
 
 // tunnel starts a lossy proxy for a node's gRPC address, and returns the proxy's address. It counts
 // only small chunks, because otherwise no large message would get through.
@@ -51,9 +52,12 @@ func (f *faults) proxy(t *testing.T, node string) string {
 		}
 		maps.Copy(w.Header(), response.Header)
 		w.WriteHeader(response.StatusCode)
-		if response.Header.Get("Content-Type") == "application/x-ndjson" {
-			err = f.copyLines(w, response.Body)
-		} else {
+		switch contentType := response.Header.Get("Content-Type"); {
+		case contentType == "application/x-ndjson":
+			err = f.copyMessages(w, response.Body, readLine)
+		case contentType == "application/x-protobuf-frames" && r.URL.Path != "/almanac.v1.KV/Stream":
+			err = f.copyMessages(w, response.Body, readFrame)
+		default:
 			_, err = io.Copy(w, response.Body)
 		}
 		if err != nil {
@@ -68,14 +72,27 @@ func (f *faults) proxy(t *testing.T, node string) string {
 	return server.Listener.Addr().String()
 }
 
-// copyLines forwards a stream, and fails in the middle of every fourth line.
-func (f *faults) copyLines(w http.ResponseWriter, stream io.Reader) error {
-	for lines := bufio.NewReader(stream); ; {
-		line, err := lines.ReadBytes('\n')
-		if err == nil && f.lines.Add(1)%4 == 0 {
-			line, err = line[:len(line)/2], io.ErrUnexpectedEOF
+func readLine(stream *bufio.Reader) ([]byte, error) { return stream.ReadBytes('\n') }
+
+func readFrame(stream *bufio.Reader) ([]byte, error) {
+	prefix, err := stream.Peek(4)
+	if err != nil {
+		return nil, err
+	}
+	const lastFrameBit = 1 << 31
+	frame := make([]byte, 4+binary.BigEndian.Uint32(prefix)&^lastFrameBit)
+	n, err := io.ReadFull(stream, frame)
+	return frame[:n], err
+}
+
+// copyMessages forwards a stream, and fails in the middle of every fourth message.
+func (f *faults) copyMessages(w http.ResponseWriter, stream io.Reader, read func(*bufio.Reader) ([]byte, error)) error {
+	for messages := bufio.NewReader(stream); ; {
+		message, err := read(messages)
+		if err == nil && f.messages.Add(1)%4 == 0 {
+			message, err = message[:len(message)/2], io.ErrUnexpectedEOF
 		}
-		_, _ = w.Write(line) // if the client has left, the next read fails
+		_, _ = w.Write(message) // if the client has left, the next read fails
 		_ = http.NewResponseController(w).Flush()
 		if err == io.EOF {
 			return nil
