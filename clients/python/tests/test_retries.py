@@ -112,7 +112,7 @@ def cut(size):
     return lambda _, forward: (200, (body := forward()[1])[: size(body)])
 
 
-CUTS = [cut(lambda _: 0), cut(lambda _: 5), cut(lambda body: body.index(b"\n") + 1)]
+CUTS = [cut(lambda _: 0), cut(lambda _: 5), cut(lambda body: 4 + int.from_bytes(body[:4], "big"))]
 
 
 def test_truncated_stream_resumes(proxy, proxied, topic):

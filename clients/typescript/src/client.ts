@@ -319,7 +319,7 @@ export class Almanac implements AsyncDisposable {
     const request = create(EventsListRequestSchema, { topic, filter: events.encodeFilter(options) });
     for await (const chunk of this.#connection.stream(Events.method.list, request, read(options))) {
       request.token = chunk.token;
-      for (const event of chunk.events) yield new events.StoredEvent<T>(event);
+      for (const event of chunk.events) yield events.streamedEvent<T>(event);
       if (chunk.token.length === 0) return;
     }
   }

@@ -110,13 +110,13 @@ test("a stream that a proxy ends early resumes or fails", async (t) => {
     await node.client.put(`cut/${key}`, new Uint8Array(500_000));
     await node.client.publish("cut", new Uint8Array(500_000), { delay: "1h" });
   }
-  const sizes = [() => 0, () => 5, (text) => text.indexOf("\n") + 1];
+  const sizes = [() => 0, () => 5, (body) => 4 + body.readUInt32BE()];
   let cuts;
   const client = await clientThrough(t, node, async ({ method, forward }) => {
     const size = ["Scan", "List"].includes(method) && cuts.shift();
     if (!size) return forward();
-    const text = await (await forward()).text();
-    return new Response(text.slice(0, size(text)), { headers: { "content-type": "application/x-ndjson" } });
+    const body = Buffer.from(await (await forward()).bytes());
+    return new Response(body.subarray(0, size(body)), { headers: { "content-type": "application/x-protobuf-frames" } });
   });
   for (const read of [
     () => collect(client.scan({ prefix: "cut/" })),

@@ -4,7 +4,7 @@ package clients
 
 import (
 	"bufio"
-	"encoding/binary"
+	endian "encoding/binary" // This package has a variable named binary.
 	"io"
 	"maps"
 	"net/http"
@@ -80,7 +80,7 @@ func readFrame(stream *bufio.Reader) ([]byte, error) {
 		return nil, err
 	}
 	const lastFrameBit = 1 << 31
-	frame := make([]byte, 4+binary.BigEndian.Uint32(prefix)&^lastFrameBit)
+	frame := make([]byte, 4+endian.BigEndian.Uint32(prefix)&^lastFrameBit)
 	n, err := io.ReadFull(stream, frame)
 	return frame[:n], err
 }

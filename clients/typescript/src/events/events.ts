@@ -161,6 +161,12 @@ export class StoredEvent<T = unknown> extends EventData<T> implements Handle {
   }
 }
 
+/** Copies the bytes of an event, which would otherwise keep their whole frame in memory. */
+export function streamedEvent<T>(event: api.StoredEvent): StoredEvent<T> {
+  const headers = event.headers.map((header) => ({ ...header, value: header.value.slice() }));
+  return new StoredEvent({ ...event, headers, payload: event.payload.slice(), orderingKey: event.orderingKey.slice() });
+}
+
 /** The state of an event in one consumer group. */
 export type Standing = "unsettled" | "in_flight" | "retrying" | "acked" | "dead";
 

@@ -136,6 +136,11 @@ export async function writeIf(
   throw new AlmanacError("compare_failed", "the condition of the write is false", { remedy });
 }
 
+/** Copies the bytes of an entry, which would otherwise keep their whole frame in memory. */
+function streamedEntry(kv: KeyValue | undefined): Entry {
+  return new Entry(kv && { ...kv, key: kv.key.slice(), value: kv.value.slice() });
+}
+
 /** Scans a span at one revision. After a failure, it resumes behind the last key. */
 export async function* scan(connection: Connection, request: ScanRequest, policy: Policy): AsyncGenerator<Entry, void> {
   for await (const { revision, kvs } of connection.stream(KV.method.scan, request, policy)) {
@@ -146,7 +151,7 @@ export async function* scan(connection: Connection, request: ScanRequest, policy
     const last = kvs.at(-1)?.key;
     if (last && request.reverse) request.end = last.slice();
     else if (last) request.start = successor(last);
-    for (const kv of kvs) yield new Entry(kv);
+    for (const kv of kvs) yield streamedEntry(kv);
     if (request.end.length > 0 && Buffer.compare(request.start, request.end) >= 0) return;
   }
 }
@@ -186,7 +191,7 @@ async function* changesOf(
   for await (const { revision, changes, startedAt } of connection.stream(KV.method.watch, request, policy)) {
     request.startedAt ||= startedAt;
     for (const { kv, deleted } of changes) {
-      const change = Object.assign(new Entry(kv), { deleted });
+      const change = Object.assign(streamedEntry(kv), { deleted });
       if (change.revision === last.revision && Buffer.compare(change.keyBytes, last.key) <= 0) continue;
       last = { revision: change.revision, key: change.keyBytes.slice() };
       yield change;

@@ -2,11 +2,10 @@ import type {
   DescMessage,
   DescMethodServerStreaming,
   DescMethodUnary,
-  JsonObject,
   MessageInitShape,
   MessageShape,
 } from "@bufbuild/protobuf";
-import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
+import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { AlmanacError, closedError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
 import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
@@ -156,10 +155,10 @@ export class Connection implements ConnectionState {
       const attempt = call.begin(true);
       try {
         await this.session.prepare(attempt);
-        for await (const json of this.session.http.lines(attempt, method, encode(method.input, request))) {
+        for await (const response of this.session.http.stream<O>(attempt, method, encode(method.input, request))) {
           started = true;
           call.pause();
-          yield fromJson(method.output, json as JsonObject, { ignoreUnknownFields: true });
+          yield response;
           call.resume(policy.endless ?? false);
         }
         if (!policy.endless) return;

@@ -2,13 +2,13 @@ import * as http from "node:http";
 import * as https from "node:https";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
-import type { DescMethod } from "@bufbuild/protobuf";
+import { type DescMessage, type DescMethod, fromBinary, fromJson, type MessageShape } from "@bufbuild/protobuf";
 import { type Abort, onAbort } from "../core/abort.js";
 import { now } from "../core/clock.js";
 import { AlmanacError, invalid, type Reason, refusal, reported, TransportError } from "../core/errors.js";
 import { activeTraceparent } from "../core/tracing.js";
 import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
-import { FrameReader } from "./frames.js";
+import { FrameReader, LineReader, type Part } from "./frames.js";
 import { requiredLevel } from "./level.js";
 import type { Membership } from "./membership.js";
 import { Failure } from "./retry.js";
@@ -30,6 +30,9 @@ export interface Attempt {
 interface Address extends Pick<http.RequestOptions, "host" | "port"> {
   readonly pathPrefix: string;
 }
+
+const framesType = "application/x-protobuf-frames";
+const streamTypes = [framesType, "application/x-ndjson"];
 
 /** Behind some proxies, only this line distinguishes a complete stream from a broken one. */
 const endMarker = '{"@end":true}';
@@ -78,7 +81,7 @@ export class Http {
   /** Makes a unary call, with messages in protobuf's binary format. */
   async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
     try {
-      return await readAll(await this.#post(attempt, method, body, "application/proto"), attempt);
+      return await readAll(await this.#post(attempt, method, body, ["application/proto"]), attempt);
     } catch (error) {
       throw networkFailure(attempt, error);
     }
@@ -92,35 +95,36 @@ export class Http {
     receive: (frame: Uint8Array) => void,
   ): Promise<void> {
     try {
-      const response = await this.#post(attempt, method, body, "application/x-protobuf-frames");
-      const reader = new FrameReader(receive);
+      const response = await this.#post(attempt, method, body, [framesType]);
+      const reader = new FrameReader();
       for await (const chunk of response) {
         attempt.onBytes?.();
-        reader.push(chunk);
+        for (const part of reader.push(chunk)) {
+          if (typeof part !== "string") receive(part);
+        }
       }
     } catch (error) {
       throw networkFailure(attempt, error);
     }
   }
 
-  /** Makes a streaming call, and yields each line of the response as parsed JSON. */
-  async *lines(attempt: Attempt, method: DescMethod, body: Uint8Array): AsyncGenerator<object> {
+  /** Makes a streaming call, and yields each message of the response. */
+  async *stream<O extends DescMessage>(
+    attempt: Attempt,
+    method: DescMethod & { readonly output: O },
+    body: Uint8Array,
+  ): AsyncGenerator<MessageShape<O>> {
     let complete = false;
     try {
-      const response = await this.#post(attempt, method, body, "application/x-ndjson", "; end-marker=true");
-      let partial = "";
-      for await (const chunk of response.setEncoding("utf8") as AsyncIterable<string>) {
+      const response = await this.#post(attempt, method, body, streamTypes, "; end-marker=true");
+      const reader = hasType(response, framesType) ? new FrameReader() : new LineReader();
+      for await (const chunk of response) {
         attempt.onBytes?.();
-        const lines = chunk.split("\n");
-        lines[0] = partial + lines[0];
-        partial = lines.pop() ?? "";
-        for (const line of lines.filter((line) => line.trim())) {
-          complete ||= line === endMarker;
+        for (const part of reader.push(chunk)) {
+          complete ||= part === endMarker;
           if (complete) continue; // reading on to the end keeps the connection usable
           attempt.signal.throwIfAborted();
-          const message = JSON.parse(line);
-          if (typeof message.error === "string") throw new Failure(bodyError(message));
-          yield message;
+          yield decode<O>(method.output, part);
         }
       }
       if (!complete) throw new Error("the stream ended before it was complete");
@@ -133,11 +137,11 @@ export class Http {
     attempt: Attempt,
     method: DescMethod,
     body: Uint8Array,
-    accept: string,
+    types: readonly string[],
     params = "",
   ): Promise<http.IncomingMessage> {
     const { endpoint, deadline, token } = attempt;
-    const headers: Record<string, string> = { "content-type": "application/proto", accept: accept + params };
+    const headers: Record<string, string> = { "content-type": "application/proto", accept: types.join(", ") + params };
     const traceparent = activeTraceparent();
     if (traceparent) headers.traceparent = traceparent;
     if (token) headers.authorization = `Bearer ${token}`;
@@ -155,7 +159,7 @@ export class Http {
     }
     const clusterTime = Number(received["almanac-time"]);
     if (clusterTime > 0) this.#onTime(clusterTime);
-    if (statusCode === 200 && received["content-type"]?.startsWith(accept)) return response;
+    if (statusCode === 200 && types.some((type) => hasType(response, type))) return response;
     const error = parseError(await readAll(response, attempt));
     throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, statusCode);
   }
@@ -189,6 +193,18 @@ export class Http {
     }
     return address;
   }
+}
+
+function hasType(response: http.IncomingMessage, type: string): boolean {
+  return response.headers["content-type"]?.startsWith(type) ?? false;
+}
+
+/** Returns the message in a part of a stream, or throws its error. */
+function decode<O extends DescMessage>(schema: O, part: Part): MessageShape<O> {
+  if (typeof part !== "string") return fromBinary(schema, part);
+  const json = JSON.parse(part);
+  if (typeof json.error === "string") throw new Failure(bodyError(json));
+  return fromJson(schema, json, { ignoreUnknownFields: true });
 }
 
 async function readAll(response: http.IncomingMessage, { signal, onBytes }: Attempt): Promise<Uint8Array> {

@@ -178,27 +178,6 @@ async def read_error(response: httpcore.Response, node: httpx.URL) -> AlmanacErr
     return kind(_PROXY_REASONS.get(status, "unimplemented"), message, remedy)
 
 
-async def read_lines(response: httpcore.Response) -> AsyncIterator[bytes]:
-    """Split a body at line feeds."""
-    partial = bytearray()
-    async for chunk in response.aiter_stream():
-        *ends, rest = chunk.split(b"\n")
-        for end in ends:
-            yield bytes(partial + end)
-            partial.clear()
-        partial += rest
-
-
-async def read_frames(response: httpcore.Response) -> AsyncIterator[bytes]:
-    """Split a body into messages, each of which follows its length in four big-endian bytes."""
-    rest = bytearray()
-    async for chunk in response.aiter_stream():
-        rest += chunk
-        while len(rest) >= (end := 4 + int.from_bytes(rest[:4], "big")):
-            yield bytes(rest[4:end])
-            del rest[:end]
-
-
 @functools.lru_cache(1024)
 def _target(node: httpx.URL, path: str) -> tuple[httpcore.URL, str]:
     """Return a method's URL, and the value of the header Host."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-import json
 import math
 import secrets
 import time
@@ -12,7 +11,6 @@ from dataclasses import dataclass, field
 
 import httpcore
 import httpx
-from google.protobuf import json_format
 from google.protobuf.message import DecodeError, Message
 
 from almanac import api
@@ -20,24 +18,15 @@ from almanac._core import errors, tracing
 from almanac._core.errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
 from almanac._core.semaphores import briefly
 from almanac._method import Method, Request, Response, StreamMethod
-from almanac._transport import levels
-from almanac._transport.http import (
-    ADDRESS_REMEDY,
-    TLS,
-    Connections,
-    header,
-    is_private,
-    read_error,
-    read_frames,
-    read_lines,
-)
+from almanac._transport import levels, streams
+from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, is_private, read_error
 from almanac._transport.membership import Membership
 from almanac._transport.multiplexer import Multiplexer
 from almanac._transport.retry import FAIL_OVER, TRANSIENT, Effect, Retry
 from almanac._transport.rotation import Rotation
 from almanac._transport.window import Window
 
-_BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
+_BATCH_PATH = "/almanac.v1.KV/Stream"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
 # slot after a while, because it may be waiting for one of the calls behind it.
 _SLOTS, _MAX_SLOT_TIME = 128, 0.25
@@ -77,8 +66,6 @@ _MAX_SETUP_TIMEOUT = 5.0
 # A node reports the progress of an idle watch at this interval.
 _PROGRESS_INTERVAL = 5.0
 _MAX_SILENCE = 15.0
-# Behind some proxies, only the marker distinguishes a complete stream from a broken one.
-_STREAM_TYPE, _END_MARKER = "application/x-ndjson; end-marker=true", b'{"@end":true}'
 # The client waits up to this much longer than it allows the node, to learn a definite outcome.
 _RESPONSE_DELAY = 0.5
 # A client that has never reached a node is probably misconfigured, and gives up after about 3 s.
@@ -366,10 +353,10 @@ class Session:
     async def _send_batch(self, request: api.StreamRequest, timeout: float) -> AsyncGenerator[api.StreamResponse, None]:
         async with (
             briefly(self._slots, _MAX_SLOT_TIME),
-            self._post(_BATCH_PATH, request, {"Accept": _BATCH_TYPE}, _silence(timeout)) as response,
+            self._post(_BATCH_PATH, request, {"Accept": streams.FRAMES_TYPE}, _silence(timeout)) as response,
         ):
-            async for frame in read_frames(response):
-                yield api.StreamResponse.FromString(frame)
+            async for frame in streams.split_frames(response.aiter_stream()):
+                yield streams.decode(frame, api.StreamResponse)
 
     async def _attempt(
         self, method: Method[Request, Response], request: Request, timeout: float, nodes: Rotation | None = None
@@ -390,13 +377,15 @@ class Session:
     ) -> AsyncGenerator[Response, None]:
         complete = False
         try:
-            async with self._post(method.path, request, {"Accept": _STREAM_TYPE}, silence) as response:
-                async for line in read_lines(response):
+            async with self._post(method.path, request, {"Accept": streams.STREAM_TYPES}, silence) as response:
+                is_binary = header(response, b"content-type") == streams.FRAMES_TYPE.encode()
+                split = streams.split_frames if is_binary else streams.split_lines
+                async for part in split(response.aiter_stream()):
                     self._check_open()
-                    if line == _END_MARKER:  # Reading on to the end keeps the connection usable.
+                    if part == streams.END_MARKER:  # Reading on to the end keeps the connection usable.
                         complete = not endless
                     else:
-                        yield _parse_line(line, method.response)
+                        yield streams.decode(part, method.response)
                 if not complete:
                     raise errors.unknown_outcome("the stream ended before it was complete")
         except AlmanacError:
@@ -462,12 +451,3 @@ def _share(
     if effect is Effect.WRITE:
         return timeout
     return min(timeout, max(timeout / 3 - (0 if failures else stalled_for), _MIN_ATTEMPT_TIMEOUT))
-
-
-def _parse_line(line: bytes, kind: type[Response]) -> Response:
-    with suppress(ValueError, json_format.ParseError):
-        if isinstance(fields := json.loads(line), dict):
-            if isinstance(fields.get("error"), str) and "reason" in fields:
-                raise errors.from_json(fields)
-            return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
-    raise errors.unknown_outcome(f"the response is not from a node: {line[:200]!r}")
