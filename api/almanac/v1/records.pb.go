@@ -122,6 +122,9 @@ const (
 	RecordOutcome_RECORD_OUTCOME_LATE RecordOutcome = 6
 	// A write with `finish` has ended the delivery and restarted the workflow. No result was stored.
 	RecordOutcome_RECORD_OUTCOME_RESTARTED RecordOutcome = 7
+	// A step with known_signals is stored, and the job has neither a cancel nor further signals. The
+	// worker therefore needs no Load to look for those. RECORD_OUTCOME_DONE leaves both open.
+	RecordOutcome_RECORD_OUTCOME_UP_TO_DATE RecordOutcome = 8
 )
 
 // Enum value maps for RecordOutcome.
@@ -135,6 +138,7 @@ var (
 		5: "RECORD_OUTCOME_SIGNALLED",
 		6: "RECORD_OUTCOME_LATE",
 		7: "RECORD_OUTCOME_RESTARTED",
+		8: "RECORD_OUTCOME_UP_TO_DATE",
 	}
 	RecordOutcome_value = map[string]int32{
 		"RECORD_OUTCOME_UNSPECIFIED": 0,
@@ -145,6 +149,7 @@ var (
 		"RECORD_OUTCOME_SIGNALLED":   5,
 		"RECORD_OUTCOME_LATE":        6,
 		"RECORD_OUTCOME_RESTARTED":   7,
+		"RECORD_OUTCOME_UP_TO_DATE":  8,
 	}
 )
 
@@ -512,12 +517,16 @@ type RecordWrite struct {
 	DurationMs *int64 `protobuf:"varint,5,opt,name=duration_ms,json=durationMs,proto3,oneof" json:"duration_ms,omitempty"`
 	// The names of the sleeps and waits that had the outcome RECORD_OUTCOME_WAITING.
 	Awaited []string `protobuf:"bytes,6,rep,name=awaited,proto3" json:"awaited,omitempty"`
-	// Suspends a workflow, instead of `awaited` and duration_ms.
+	// Suspends a workflow, instead of `awaited` and duration_ms. From feature level 10, such a write
+	// first stores `value` as a step if it has a `name`. If that name is taken, the job stays ready.
 	Suspension *WorkflowSuspension `protobuf:"bytes,7,opt,name=suspension,proto3" json:"suspension,omitempty"`
 	// For RECORD_ACTION_RESTART.
 	Restart *WorkflowRestart `protobuf:"bytes,8,opt,name=restart,proto3" json:"restart,omitempty"`
 	// For the RECORD_ACTION_FINISH of a workflow. It has no effect below feature level 10.
-	Finish        *WorkflowFinish `protobuf:"bytes,9,opt,name=finish,proto3" json:"finish,omitempty"`
+	Finish *WorkflowFinish `protobuf:"bytes,9,opt,name=finish,proto3" json:"finish,omitempty"`
+	// For RECORD_ACTION_STEP: the number of signals that a workflow knows of. It allows the outcome
+	// RECORD_OUTCOME_UP_TO_DATE, and has no effect below feature level 10.
+	KnownSignals  *uint32 `protobuf:"varint,10,opt,name=known_signals,json=knownSignals,proto3,oneof" json:"known_signals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -613,6 +622,13 @@ func (x *RecordWrite) GetFinish() *WorkflowFinish {
 		return x.Finish
 	}
 	return nil
+}
+
+func (x *RecordWrite) GetKnownSignals() uint32 {
+	if x != nil && x.KnownSignals != nil {
+		return *x.KnownSignals
+	}
+	return 0
 }
 
 // WorkflowFinish states what the run that returns has read. If a signal with a `start` is unread and
@@ -733,7 +749,7 @@ func (x *WorkflowRestart) GetSignals() []uint32 {
 // record has more steps or signals, or a cancel that the attempt has not seen.
 type WorkflowSuspension struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of steps in the record.
+	// The number of steps in the record, without the one that this write stores.
 	Steps uint32 `protobuf:"varint,1,opt,name=steps,proto3" json:"steps,omitempty"`
 	// The number of signals.
 	Signals uint32 `protobuf:"varint,2,opt,name=signals,proto3" json:"signals,omitempty"`
@@ -2033,7 +2049,7 @@ var File_almanac_v1_records_proto protoreflect.FileDescriptor
 const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/records.proto\x12\n" +
-	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xac\x03\n" +
+	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xf0\x03\n" +
 	"\vRecordWrite\x12\x1f\n" +
 	"\vdelivery_id\x18\x01 \x01(\tR\n" +
 	"deliveryId\x120\n" +
@@ -2047,9 +2063,12 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"suspension\x18\a \x01(\v2\x1e.almanac.v1.WorkflowSuspensionB\x06\xc0\xb6\xa8\x9a\x02\aR\n" +
 	"suspension\x12=\n" +
 	"\arestart\x18\b \x01(\v2\x1b.almanac.v1.WorkflowRestartB\x06\xc0\xb6\xa8\x9a\x02\bR\arestart\x12:\n" +
-	"\x06finish\x18\t \x01(\v2\x1a.almanac.v1.WorkflowFinishB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06finishB\b\n" +
+	"\x06finish\x18\t \x01(\v2\x1a.almanac.v1.WorkflowFinishB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06finish\x120\n" +
+	"\rknown_signals\x18\n" +
+	" \x01(\rB\x06\xc0\xb6\xa8\x9a\x02\x00H\x02R\fknownSignals\x88\x01\x01B\b\n" +
 	"\x06_valueB\x0e\n" +
-	"\f_duration_ms\"<\n" +
+	"\f_duration_msB\x10\n" +
+	"\x0e_known_signals\"<\n" +
 	"\x0eWorkflowFinish\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\rR\x03run\x12\x18\n" +
 	"\asignals\x18\x02 \x03(\rR\asignals\"A\n" +
@@ -2169,7 +2188,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x16RECORD_ACTION_PROGRESS\x10\x05\x12\x18\n" +
 	"\x14RECORD_ACTION_FINISH\x10\x06\x12\x18\n" +
 	"\x14RECORD_ACTION_CANCEL\x10\a\x12\x19\n" +
-	"\x15RECORD_ACTION_RESTART\x10\b*\xf3\x01\n" +
+	"\x15RECORD_ACTION_RESTART\x10\b*\x92\x02\n" +
 	"\rRecordOutcome\x12\x1e\n" +
 	"\x1aRECORD_OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RECORD_OUTCOME_DONE\x10\x01\x12\x1c\n" +
@@ -2178,7 +2197,8 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x16RECORD_OUTCOME_ELAPSED\x10\x04\x12\x1c\n" +
 	"\x18RECORD_OUTCOME_SIGNALLED\x10\x05\x12\x17\n" +
 	"\x13RECORD_OUTCOME_LATE\x10\x06\x12\x1c\n" +
-	"\x18RECORD_OUTCOME_RESTARTED\x10\a*\x97\x02\n" +
+	"\x18RECORD_OUTCOME_RESTARTED\x10\a\x12\x1d\n" +
+	"\x19RECORD_OUTCOME_UP_TO_DATE\x10\b*\x97\x02\n" +
 	"\tJobStatus\x12\x1a\n" +
 	"\x16JOB_STATUS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12JOB_STATUS_PENDING\x10\x01\x12\x14\n" +

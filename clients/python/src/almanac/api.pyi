@@ -1996,6 +1996,7 @@ RECORD_OUTCOME_ELAPSED: Final = 4
 RECORD_OUTCOME_SIGNALLED: Final = 5
 RECORD_OUTCOME_LATE: Final = 6
 RECORD_OUTCOME_RESTARTED: Final = 7
+RECORD_OUTCOME_UP_TO_DATE: Final = 8
 JOB_STATUS_UNSPECIFIED: Final = 0
 JOB_STATUS_PENDING: Final = 1
 JOB_STATUS_READY: Final = 2
@@ -2046,7 +2047,8 @@ class RecordWrite(Message):
     suspension: WorkflowSuspension
     restart: WorkflowRestart
     finish: WorkflowFinish
-    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ..., finish: WorkflowFinish | None = ...) -> None: ...
+    known_signals: b.int
+    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ..., finish: WorkflowFinish | None = ..., known_signals: b.int | None = ...) -> None: ...
 
 class WorkflowFinish(Message):
     run: b.int
