@@ -273,7 +273,7 @@ func drawBody(t *rapid.T, k Kind) any {
 	case KindRecords:
 		return &timeline.WriteRecords{Writes: several(t, 3, "writes", func(t *rapid.T) timeline.RecordWrite {
 			w := timeline.RecordWrite{
-				Partition: drawPartition(t), Action: timeline.RecordAction(rapid.IntRange(1, 10).Draw(t, "action")),
+				Partition: drawPartition(t), Action: timeline.RecordAction(rapid.IntRange(1, 11).Draw(t, "action")),
 				Event: timeline.Ref{Position: drawPosition(t)}, Group: 1, Attempt: rapid.Uint32().Draw(t, "attempt"),
 				Name: rapid.String().Draw(t, "name"), DurationMS: rapid.Int64().Draw(t, "duration"),
 				Awaited: several(t, 2, "awaited", func(t *rapid.T) string { return rapid.StringN(1, 3, -1).Draw(t, "n") }),
@@ -291,6 +291,10 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 			if w.Action == timeline.ActionSuspendWorkflow {
 				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")
+			}
+			if w.Action == timeline.ActionWake {
+				w.Suspension.UntilMS = w.DurationMS
+				w.DurationMS = 0
 			}
 			if w.Action == timeline.ActionRewrite {
 				w.Rewrite = &timeline.Rewrite{

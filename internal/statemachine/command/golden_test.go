@@ -118,6 +118,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Action:     timeline.ActionSuspendWorkflow,
 		Suspension: timeline.Suspension{Steps: 2, Signals: 3, Cancelling: true, UntilMS: 300},
 	})
+	encodings["wake of a parent"] = timeline.AppendRecordWrite(nil,
+		&timeline.RecordWrite{Action: timeline.ActionWake, Suspension: timeline.Suspension{UntilMS: 300}})
 	encodings["rewrite of a workflow"] = timeline.AppendRecordWrite(nil, &timeline.RecordWrite{
 		Action:  timeline.ActionRewrite,
 		Rewrite: &timeline.Rewrite{Seen: 3, LastMS: 300, Keep: 2, Entries: [][]byte{{7}}, Signals: []uint32{4}},

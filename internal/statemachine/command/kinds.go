@@ -117,6 +117,7 @@ var kinds = [...]kind{
 		changedAt: levels{
 			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
 			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.DeadWorkflowLevel, timeline.AttemptsLevel,
+			timeline.WakeLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{

@@ -150,6 +150,26 @@ var replayScenarios = map[string]func(scenario){
 		finish.Generation = timeline.InRound(0, timeline.AnyRound)
 		s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{finish}})
 	},
+	"wakes of a suspended and of a dead parent": func(s scenario) {
+		s.addGroup(1)
+		for _, dies := range []bool{false, true} {
+			job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+			suspension := timeline.RecordWrite{
+				Partition: s.id, Event: s.at(job), Action: timeline.ActionSuspendWorkflow, Group: 1, Attempt: 1,
+				Suspension: timeline.Suspension{UntilMS: s.nowMS + 60_000},
+			}
+			header := Header{Kind: KindRecords, Timed: true}
+			s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{suspension}})
+			if dies {
+				c := &timeline.Settle{Batches: []timeline.SettleBatch{{
+					Partition: s.id, Group: 1,
+					Failures: []timeline.Failure{{Position: job, Kind: timeline.FailureGiveUp, Attempt: 2}},
+				}}}
+				s.apply(SettleHeader(c), c)
+			}
+			s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{suspension.Wake()}})
+		}
+	},
 	"signals from the past and the future": func(s scenario) {
 		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
 		s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{

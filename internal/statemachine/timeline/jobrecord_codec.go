@@ -298,7 +298,7 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 	if action&actionExtended != 0 {
 		readExtension(d, &w)
 	}
-	if w.Action < ActionStep || w.Action > ActionRewrite {
+	if w.Action < ActionStep || w.Action > ActionWake {
 		d.Fail("a write to a job's record has the unknown action %d", w.Action)
 	}
 	return w
@@ -318,8 +318,11 @@ func readExtension(d *codec.Reader, w *RecordWrite) {
 // timeField returns the field that is encoded after the value. A signal has no duration, and below
 // feature level 8 it has 0 in that place.
 func (w *RecordWrite) timeField() *int64 {
-	if w.Action == ActionSignal {
+	switch w.Action {
+	case ActionSignal:
 		return &w.SentMS
+	case ActionWake:
+		return &w.Suspension.UntilMS
 	}
 	return &w.DurationMS
 }

@@ -29,6 +29,7 @@ const (
 	ActionSuspendWorkflow
 	ActionCancel
 	ActionRewrite
+	ActionWake // only a gateway sends it, from WakeLevel
 )
 
 func (a RecordAction) acks() bool { return a == ActionFinish || a == ActionCancel }
@@ -56,7 +57,7 @@ type RecordWrite struct {
 	Value      []byte
 	DurationMS int64
 	Awaited    []string
-	Suspension Suspension // for ActionSuspendWorkflow
+	Suspension Suspension // for ActionSuspendWorkflow; ActionWake has only its UntilMS
 	Rewrite    *Rewrite   // for ActionRewrite
 	SentMS     int64      // for ActionSignal; 0 if the signal counts from its arrival
 
@@ -227,9 +228,12 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 			answers = append(answers, write)
 			continue
 		}
-		if write.Action == ActionRewrite {
+		switch write.Action {
+		case ActionRewrite:
 			*write.outcome, err = s.rewrite(write.RecordWrite)
-		} else {
+		case ActionWake:
+			*write.outcome, err = Done, s.wakeParent(write.RecordWrite)
+		default:
 			*write.outcome, err = s.write(write.RecordWrite)
 		}
 		if err != nil {

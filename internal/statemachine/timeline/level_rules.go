@@ -43,6 +43,8 @@ const (
 	// AttemptsLevel is the feature level from which records keep the attempts of their jobs, and
 	// leaders say why a job waits.
 	AttemptsLevel = 10
+	// WakeLevel is the feature level that introduced ActionWake.
+	WakeLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
