@@ -23,8 +23,8 @@ type ChildResult[R any] struct {
 }
 
 // RunChildren enqueues one child job for each of up to 1,000 arguments, exactly once. It waits
-// until all have ended, and returns their outcomes in order. It assigns their IDs, and notices the
-// last end within a minute. The outcomes count against the workflow's limit of 4 MiB.
+// until all have ended, and returns their outcomes in order. It assigns their IDs, and the outcomes
+// count against the workflow's limit of 4 MiB.
 //
 // The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits
 // until their workflows have cleaned up, and their running handlers have returned. If a child's
@@ -160,7 +160,7 @@ func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) (
 		for i, record := range records {
 			if record == nil {
 				indexes = append(indexes, i)
-				events = append(events, &almanacv1.EventRef{MessageId: p.ID(i), OrderingKey: p.Key(i)})
+				events = append(events, childRef(p, i))
 			}
 		}
 		request := awaitRequest(group, events, 0)
@@ -177,6 +177,18 @@ func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) (
 		}
 	}
 	return records, nil
+}
+
+func childRef(p *history.Published, index int) *almanacv1.EventRef {
+	return &almanacv1.EventRef{MessageId: p.ID(index), OrderingKey: p.Key(index)}
+}
+
+func (c *flowChildren) Awaited(p *history.Published, indexes []int) *almanacv1.AwaitedChildren {
+	awaited := &almanacv1.AwaitedChildren{Topic: c.topic, Group: QueueGroup}
+	for _, i := range indexes {
+		awaited.Events = append(awaited.Events, childRef(p, i))
+	}
+	return awaited
 }
 
 func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes []int) error {

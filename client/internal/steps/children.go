@@ -7,6 +7,15 @@ const (
 	maxChildrenDelay = time.Minute
 )
 
+// maxAwaitedChildren limits the children of one call that a suspension names.
+const maxAwaitedChildren = 16
+
+// AwaitedChildren returns those of a call's unfinished children after whose ends the node should
+// wake their parent. The last children tend to end last.
+func AwaitedChildren(unfinished []int) []int {
+	return unfinished[max(len(unfinished)-maxAwaitedChildren, 0):]
+}
+
 // ChildrenDelay returns how long a parent waits before it checks children of this age again.
 func ChildrenDelay(age time.Duration) time.Duration {
 	return min(max(age/2, minChildrenDelay), maxChildrenDelay)

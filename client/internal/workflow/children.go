@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
@@ -34,6 +35,8 @@ type Children interface {
 	Check(ctx context.Context, p *history.Published) ([]ChildState, error)
 	// Cancel cancels the published children with these indexes.
 	Cancel(ctx context.Context, p *history.Published, indexes []int) error
+	// Awaited names the published children with these indexes for a suspension.
+	Awaited(p *history.Published, indexes []int) *almanacv1.AwaitedChildren
 }
 
 // runChildren publishes the children of a call, and suspends the job until all have ended.
@@ -53,7 +56,8 @@ func (a *Attempt) runChildren(c *Call) error {
 	if err != nil {
 		return err
 	}
-	allEnded := len(unfinishedAmong(children)) == 0
+	unfinished := unfinishedAmong(children)
+	allEnded := len(unfinished) == 0
 	switch {
 	case allEnded && a.cancelPending():
 		return a.storeCancel()
@@ -64,7 +68,8 @@ func (a *Attempt) runChildren(c *Call) error {
 			return err
 		}
 	}
-	return a.suspend(a.nextCheck(c).UnixMilli())
+	awaited := c.Children.Awaited(a.replay.published[c.id()], steps.AwaitedChildren(unfinished))
+	return a.suspend(a.nextCheck(c).UnixMilli(), awaited)
 }
 
 func (a *Attempt) mayExpire(child ChildState) bool {

@@ -44,7 +44,7 @@ func (a *Attempt) findSignal(b *history.Began) (_ history.Outcome, found bool) {
 }
 
 // suspend returns the error that ends an attempt that can only wait. untilMS may be 0.
-func (a *Attempt) suspend(untilMS int64) error {
+func (a *Attempt) suspend(untilMS int64, children ...*almanacv1.AwaitedChildren) error {
 	if err := a.storeCalls(); err != nil {
 		return err
 	}
@@ -58,6 +58,7 @@ func (a *Attempt) suspend(untilMS int64) error {
 			Signals:    uint32(len(a.record.signals)),
 			Cancelling: a.record.cancelling,
 			UntilMs:    untilMS,
+			Children:   children,
 		},
 	}}
 }

@@ -6,7 +6,7 @@ import type { NewEvent } from "../events/events.js";
 import { endStatus, type FailedStatus, JobError } from "../events/records.js";
 import { type JobRecord, Records } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
-import type { HeldJob } from "./held-job.js";
+import type { AwaitedChildren, HeldJob } from "./held-job.js";
 
 // Publishes and reads a batch of child jobs.
 
@@ -36,6 +36,7 @@ export type ChildOutcome =
 const maxChildren = 1000;
 const minCheckDelay = 100;
 const maxCheckDelay = 60_000;
+const maxAwaitedChildren = 16;
 
 /** Returns the delay until a parent checks children again that it has published `age` ms ago. */
 export function checkDelay(age: number): number {
@@ -64,6 +65,12 @@ export function publishBatch(tx: Transaction, topic: string, events: Child[]): P
 
 export function childRef({ idPrefix, keys }: Batch, index: number): { messageId: string; orderingKey: Uint8Array } {
   return { messageId: `${idPrefix}-${index}`, orderingKey: Buffer.from(keys[index] ?? "", "base64") };
+}
+
+/** Names the children whose ends should wake their parent. The last ones tend to end last. */
+export function awaitedChildren(batch: Batch, unfinished: number[]): AwaitedChildren {
+  const events = unfinished.slice(-maxAwaitedChildren).map((index) => childRef(batch, index));
+  return { topic: batch.topic, group: batch.group, events };
 }
 
 /**

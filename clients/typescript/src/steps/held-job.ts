@@ -7,9 +7,22 @@ export interface RecordChange {
   readonly action: RecordAction;
   readonly name?: string;
   readonly value?: Uint8Array | undefined;
-  readonly suspension?: { steps: number; signals: number; cancelling: boolean; untilMs: bigint };
+  readonly suspension?: {
+    steps: number;
+    signals: number;
+    cancelling: boolean;
+    untilMs: bigint;
+    children: AwaitedChildren[];
+  };
   readonly restart?: { steps: number; signals: number[] };
   readonly finish?: { run: number; signals: number[] };
+}
+
+/** The children of one call after whose ends the node wakes their parent. */
+export interface AwaitedChildren {
+  readonly topic: string;
+  readonly group: string;
+  readonly events: { messageId: string; orderingKey: Uint8Array }[];
 }
 
 /** What steps need from the worker that holds their job. The worker's Lease implements it. */

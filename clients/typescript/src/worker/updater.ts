@@ -87,7 +87,9 @@ export class Updater {
     this.#ackDeadline = Number(deadlineMs);
     const nameBytes = Buffer.byteLength(change.name ?? "");
     const indexBytes = 2 * ((change.restart ?? change.finish)?.signals.length ?? 0);
-    const bytes = (change.value?.length ?? 0) + nameBytes + indexBytes + id.length + itemOverhead;
+    const children = change.suspension?.children.flatMap(({ events }) => events) ?? [];
+    const childBytes = children.reduce((sum, child) => sum + child.messageId.length + child.orderingKey.length, 0);
+    const bytes = (change.value?.length ?? 0) + nameBytes + indexBytes + childBytes + id.length + itemOverhead;
     const result = await this.#writes.add({ deliveryId: id, ...change }, bytes);
     if (result?.error) throw itemError(result.error);
     return result?.outcome ?? RecordOutcome.UNSPECIFIED;

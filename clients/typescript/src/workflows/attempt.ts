@@ -288,7 +288,8 @@ export class WorkflowAttempt {
     const nextCheck = this.#children.nextCheck(this.#cancelPending ? cleanupCheckInterval : Infinity);
     const until = Math.min(this.#firstTimer(), nextCheck);
     const untilMs = until === Infinity ? 0n : BigInt(until);
-    const suspension = { steps, signals: view.signals.length, cancelling: view.cancelling, untilMs };
+    const children = this.#children.awaited();
+    const suspension = { steps, signals: view.signals.length, cancelling: view.cancelling, untilMs, children };
     void storeLateCalls(this.#writer, this.#host.onError);
     return { error: new Suspension("the workflow is suspended"), record: { action: RecordAction.SUSPEND, suspension } };
   }

@@ -3,7 +3,16 @@ import { countFitting, jsonBytes } from "../core/stored.js";
 import { endStatus } from "../events/records.js";
 import { Events } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
-import { type Batch, checkDelay, childOutcome, childRef, publishBatch, readBatch } from "../steps/batch.js";
+import {
+  awaitedChildren,
+  type Batch,
+  checkDelay,
+  childOutcome,
+  childRef,
+  publishBatch,
+  readBatch,
+} from "../steps/batch.js";
+import type { AwaitedChildren } from "../steps/held-job.js";
 import { withLineage } from "../steps/lineage.js";
 import { idempotencyKey } from "../steps/step-store.js";
 import type { ChildrenCall, Open } from "./calls.js";
@@ -66,6 +75,14 @@ export class ChildRunner {
   nextCheck(maxDelay: number): number {
     const now = this.#writer.view.now();
     return Math.min(...this.waiting().map(({ at }) => now + Math.min(checkDelay(now - at), maxDelay)));
+  }
+
+  /** Returns the children whose ends should end a suspension. */
+  awaited(): AwaitedChildren[] {
+    return this.waiting().map((call) => {
+      const { batch, unfinished } = this.#statuses.get(call) as Status;
+      return awaitedChildren(batch, unfinished);
+    });
   }
 
   /** Returns when the last child of a call has ended, or undefined if it has not. */

@@ -24,6 +24,7 @@ _MAX_CHILDREN = 1000
 _HASH_BYTES = 6  # Two of 1,000 children collide in one of 500 million calls.
 _MIN_PAUSE_MS = 100
 _MAX_PAUSE_MS = 60_000
+_MAX_AWAITED_CHILDREN = 16
 
 
 def check_events(events: Sequence[NewEvent]) -> None:
@@ -86,6 +87,11 @@ def hash_of(event: NewEvent) -> str:
 
 def ref_of(prefix: str, index: int, key: bytes) -> api.EventRef:
     return api.EventRef(message_id=f"{prefix}-{index}", ordering_key=key)
+
+
+def awaited(topic: str, group: str, unfinished: dict[int, api.EventRef]) -> api.AwaitedChildren:
+    """Name the children whose ends should wake their parent. The last ones tend to end last."""
+    return api.AwaitedChildren(topic=topic, group=group, events=list(unfinished.values())[-_MAX_AWAITED_CHILDREN:])
 
 
 async def read_ended(

@@ -207,7 +207,7 @@ class Attempt:
             await self._children.cancel(call)
         if checks := [call.next_check for call in calls if not self._children.finished(call)]:
             await self.record.store_calls()
-            self.record.suspend(min(*checks, self.record.now_ms + _MAX_CANCEL_CHECK_MS))
+            self.record.suspend(min(*checks, self.record.now_ms + _MAX_CANCEL_CHECK_MS), self._children.awaited())
         await self.record.store_outcomes([Outcome(cancel=True, end=self.record.now_ms)])
 
     async def _store_first_wait(self) -> bool:
@@ -262,7 +262,7 @@ class Attempt:
             await self._postpone(reason)
         if self.job._is_stopping():
             self.replay.halt(Snooze(0))
-        self.record.suspend(min(self._wake_times(), default=0))
+        self.record.suspend(min(self._wake_times(), default=0), self._children.awaited())
 
     async def _postpone(self, reason: Exception) -> NoReturn:
         """A snooze ends at the first timer. A backoff does not, or timers would use up attempts."""

@@ -33,7 +33,7 @@ class Children:
         self._job = record.job
         self._ended: defaultdict[str, dict[int, api.JobRecord]] = defaultdict(dict)
         self._topics: dict[str, str] = {}
-        """The topic in which the last check of each call has found its children."""
+        """The topic in which this attempt has last published or found the children of each call."""
 
     def open_calls(self, *, published: bool) -> list[ChildrenCall]:
         calls = [call for call in self._replay.open.values() if isinstance(call, ChildrenCall)]
@@ -57,6 +57,7 @@ class Children:
             await self._record.io.persist(call.queue.create)
         with records.marking_limits(), call.queue.noting_failure() if call.queue else nullcontext():
             await self._record.commit(body)
+        self._topics[call.id] = queue
         self._plan_check(call)
 
     async def check(self, call: ChildrenCall) -> None:
@@ -80,6 +81,14 @@ class Children:
             return None
         end = max((child.ended_ms for child in ended), default=call.at) or self._record.now_ms
         return Finished(end, outcome=Outcome(call=call.id, end=max(end, call.at)))
+
+    def awaited(self) -> list[api.AwaitedChildren]:
+        """Return the children whose ends should end a suspension."""
+        return [
+            children.awaited(self._topics[call.id], self._job.group, self._unfinished(call))
+            for call in self.open_calls(published=True)
+            if call.id in self._topics and not self.finished(call)
+        ]
 
     async def cancel(self, call: ChildrenCall) -> None:
         """Cancel the unfinished children. They end after their attempts and cleanups."""

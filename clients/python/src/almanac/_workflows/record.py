@@ -163,12 +163,13 @@ class Record:
 
         self._accept(await self.job._commit(self.io, history.name_of(self.length), run), written)
 
-    def suspend(self, until_ms: int) -> NoReturn:
+    def suspend(self, until_ms: int, children: list[api.AwaitedChildren]) -> NoReturn:
         seen = api.WorkflowSuspension(
             steps=self.length,
             signals=len(self.signals),
             cancelling=self.cancelling,
             until_ms=until_ms,
+            children=children,
         )
         self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen))
 
