@@ -27,6 +27,7 @@ type Records interface {
 	StreamEndedJobs(
 		ctx context.Context, q *events.RecordQuery, memory *admission.MemoryLimiter, send func(events.Records) error,
 	) error
+	WakeAfterChildren(suspension *timeline.RecordWrite, calls []events.Children, memory *admission.MemoryLimiter)
 }
 
 // recordsServer is the Records service.

@@ -43,6 +43,7 @@ func (s *recordsServer) write(
 	s.records.WriteRecords(ctx, valid)
 	resp := &almanacv1.RecordsWriteResponse{Results: make([]*almanacv1.RecordWritten, len(all))}
 	for i := range all {
+		s.wakeAfterChildren(ctx, &all[i], r.Writes[i].GetSuspension().GetChildren())
 		if err := cmp.Or(all[i].Err, outcomeError(all[i].Outcome)); err != nil {
 			resp.Results[i] = &almanacv1.RecordWritten{Error: s.message(err)}
 		} else {

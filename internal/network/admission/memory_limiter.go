@@ -34,6 +34,8 @@ type MemoryLimiter struct {
 
 	replaysOnce sync.Once
 	replays     *MemoryLimiter
+	hintsOnce   sync.Once
+	hints       *MemoryLimiter
 	decodedOnce sync.Once
 	decoded     *Pool // see decodedStreams
 }
@@ -59,6 +61,21 @@ func (in *MemoryLimiter) Replays() *MemoryLimiter {
 		})
 	})
 	return in.replays
+}
+
+// Hints returns the MemoryLimiter that all optional background work shares. It leaves three
+// quarters of the budget to calls.
+func (in *MemoryLimiter) Hints() *MemoryLimiter {
+	if in.Bytes == nil {
+		return in
+	}
+	in.hintsOnce.Do(func() {
+		in.hints = &MemoryLimiter{
+			Bytes: in.Bytes, part: NewPool(in.Bytes.Limit() / 4),
+			partFull: func() error { return fault.New(fault.Busy, "this node has no memory for more background work") },
+		}
+	})
+	return in.hints
 }
 
 func (in *MemoryLimiter) newPart(full func() error) *MemoryLimiter {

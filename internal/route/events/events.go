@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/subscription"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Options configure a Gateway.
@@ -44,6 +45,7 @@ type Gateway struct {
 	records   coalesce.Queue[base.RangeID, *recordsPart]
 	choices   choices
 	topics    topicCache
+	parents   waitingParents
 }
 
 // New returns a Gateway with the given options.
@@ -57,11 +59,15 @@ func New(o Options) *Gateway {
 	g.records.Weigh, g.records.Limit = func(p *recordsPart) int { return p.bytes }, commandBytes
 	g.choices.topics = make(map[base.TopicID]*choice)
 	g.topics.byName = make(map[string]cachedTopic)
+	g.parents.waits = make(map[timeline.JobAt]*childrenWait)
 	return g
 }
 
 // Node returns the ID of the gateway's node.
 func (g *Gateway) Node() base.NodeID { return g.store.Node() }
 
-// Close stops the background work of the gateway's subscriptions, and waits for it.
-func (g *Gateway) Close() { g.Subscriptions.Close() }
+// Close stops the background work of the gateway and of its subscriptions, and waits for it.
+func (g *Gateway) Close() {
+	g.parents.close()
+	g.Subscriptions.Close()
+}
