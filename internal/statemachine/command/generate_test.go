@@ -286,6 +286,9 @@ func drawBody(t *rapid.T, k Kind) any {
 			if w.Action == timeline.ActionFinish && rapid.Bool().Draw(t, "workflow") {
 				w.Finish = &timeline.Finish{Run: rapid.Uint32().Draw(t, "run"), Signals: []uint32{0, 300}}
 			}
+			if w.Action == timeline.ActionStep {
+				w.KnownSignals = rapid.Ptr(rapid.Uint32(), true).Draw(t, "known signals")
+			}
 			if w.EndsDelivery() && rapid.Bool().Draw(t, "executions") {
 				w.Execution = rapid.Make[timeline.Execution]().Draw(t, "execution")
 			}

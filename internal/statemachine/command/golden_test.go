@@ -44,6 +44,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 				"Assignment.Terms", "Assignment.Custody", "Assignment.NameHash",
 				"Cancel.Force", "Cancel.Exact", "Move.Exact", "RecordWrite.Suspension",
 				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Ref.Undoes", "Policy.HoldsIDs",
+				"RecordWrite.KnownSignals",
 				"RecordWrite.Start", "RecordWrite.Finish", "RecordWrite.Execution", "SettleBatch.Executions")...)
 		}
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
@@ -120,6 +121,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 	})
 	encodings["wake of a parent"] = timeline.AppendRecordWrite(nil,
 		&timeline.RecordWrite{Action: timeline.ActionWake, Suspension: timeline.Suspension{UntilMS: 300}})
+	encodings["step with known signals"] = timeline.AppendRecordWrite(nil,
+		&timeline.RecordWrite{Action: timeline.ActionStep, KnownSignals: new(uint32(300))})
 	encodings["rewrite of a workflow"] = timeline.AppendRecordWrite(nil, &timeline.RecordWrite{
 		Action:  timeline.ActionRewrite,
 		Rewrite: &timeline.Rewrite{Seen: 3, LastMS: 300, Keep: 2, Entries: [][]byte{{7}}, Signals: []uint32{4}},

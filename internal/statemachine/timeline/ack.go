@@ -97,6 +97,7 @@ const (
 	SignalsShared Outcome = 16 // ActionRewrite would delete signals that another group needs
 	Restarted     Outcome = 17 // a finish has restarted its workflow, because a signal was unread
 	SignalsUnread Outcome = 18 // a finish has made its workflow dead, because a signal is still unread
+	UpToDate      Outcome = 19 // the step is stored, and its workflow has neither a cancel nor an unknown signal
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of

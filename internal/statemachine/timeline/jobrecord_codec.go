@@ -246,12 +246,13 @@ func checkJobRecord(key, value []byte, bad error) (err error) {
 	return err
 }
 
-// actionExtended is set in the action of an encoded write that ends with a Finish or a Start.
+// actionExtended is set in the action of an encoded write that ends with a Finish, a Start or
+// KnownSignals.
 const actionExtended = 0x80
 
 // AppendRecordWrite appends a write without its partition.
 func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
-	action := byte(w.Action) | codec.Flag(actionExtended, w.Finish != nil || w.Start != nil)
+	action := byte(w.Action) | codec.Flag(actionExtended, w.Finish != nil || w.Start != nil || w.KnownSignals != nil)
 	b = AppendRef(append(b, action), &w.Event)
 	b = codec.AppendNumbers(b, uint64(w.Group), w.Generation, uint64(w.Attempt), w.Member)
 	b = codec.AppendBytes(b, w.Name)
@@ -264,6 +265,8 @@ func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
 		return appendIndexes(codec.AppendNumbers(b, uint64(w.Finish.Run)), w.Finish.Signals)
 	case w.Start != nil:
 		return codec.AppendBytes(b, w.Start)
+	case w.KnownSignals != nil:
+		return codec.AppendNumbers(b, uint64(*w.KnownSignals))
 	case w.Action == ActionRewrite:
 		return appendRewrite(b, w.Rewrite)
 	case w.Action != ActionSuspendWorkflow:
@@ -310,6 +313,8 @@ func readExtension(d *codec.Reader, w *RecordWrite) {
 		w.Finish = &Finish{Run: d.Uint32(), Signals: readIndexes(d)}
 	case ActionSignal:
 		w.Start = readStart(d)
+	case ActionStep:
+		w.KnownSignals = new(d.Uint32())
 	default:
 		d.Fail("the action %d has no extension", w.Action)
 	}

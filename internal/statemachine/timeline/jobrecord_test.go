@@ -248,12 +248,16 @@ func TestRecordsMatchModel(outer *testing.T) {
 			"pass": func(t *rapid.T) { w.pass(rapid.SampledFrom([]int64{1, oneDayMS / 2, 3 * oneDayMS}).Draw(t, "ms")) },
 			"step": on(0, func(t *rapid.T, j *modelRecord) {
 				name, value := rapid.StringMatching("a{1,3}").Draw(t, "name"), fmt.Sprint(rapid.Int().Draw(t, "value"))
+				step := RecordWrite{Action: ActionStep, Name: name, Value: []byte(value)}
+				if j.workflow {
+					step.KnownSignals = rapid.Ptr(rapid.Uint32Range(0, uint32(len(j.signals))), true).Draw(t, "known")
+				}
 				want := Duplicate
 				if j.steps[name] == "" {
-					want, j.steps[name] = Done, value
+					want, j.steps[name] = j.stepOutcome(&step), value
 					j.wakeMS = 0
 				}
-				w.want(want, j.now, RecordWrite{Action: ActionStep, Name: name, Value: []byte(value)})
+				w.want(want, j.now, step)
 			}),
 			"wait": on(0, func(t *rapid.T, j *modelRecord) {
 				if j.workflow {

@@ -61,6 +61,10 @@ type RecordWrite struct {
 	Rewrite    *Rewrite   // for ActionRewrite
 	SentMS     int64      // for ActionSignal; 0 if the signal counts from its arrival
 
+	// KnownSignals is optional for ActionStep, and allows the outcome UpToDate. It requires
+	// CombinedWritesLevel.
+	KnownSignals *uint32
+
 	// The remaining fields are optional, and require UnreadSignalsLevel.
 	Finish *Finish // for ActionFinish
 	// Start is for ActionSignal. If the workflow returns before it has read the signal, it starts
@@ -224,6 +228,15 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 				continue
 			}
 		}
+		if write.SuspendsWithStep() {
+			write.RecordWrite, *write.outcome, err = s.storeStepOf(*write.RecordWrite)
+			if err != nil {
+				return err
+			}
+			if *write.outcome == OverLimit {
+				continue
+			}
+		}
 		if write.Action.acks() || write.Action.suspends() {
 			answers = append(answers, write)
 			continue
@@ -381,7 +394,7 @@ func (s *groupWriter) write(w *RecordWrite) (Outcome, error) {
 			return 0, err
 		}
 		if w.Action == ActionStep {
-			return Done, nil
+			return s.stepOutcome(r, w.KnownSignals)
 		}
 	}
 	return s.checkWait(r, e)

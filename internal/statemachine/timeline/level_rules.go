@@ -30,6 +30,9 @@ const (
 	// UnreadSignalsLevel is the feature level from which an unread signal can restart its workflow,
 	// and a late one rejects its transaction.
 	UnreadSignalsLevel = 10
+	// CombinedWritesLevel is the feature level from which a workflow's step can check for a cancel,
+	// and its suspension can store a step.
+	CombinedWritesLevel = 10
 	// KeyedIDLevel is the feature level from which an ID and a key name one job, of one task.
 	KeyedIDLevel = 10
 	// BlockedKeysLevel is the feature level from which dead letters can block their ordering keys.

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// This file has the rules for the signals and suspensions of workflows. RECORDS.md explains
+// This file has the rules for the signals, steps and suspensions of workflows. RECORDS.md explains
 // them.
 
 const (
@@ -68,6 +68,46 @@ type Suspension struct {
 	Steps, Signals uint32
 	Cancelling     bool
 	UntilMS        int64 // 0 if the workflow has no timer
+}
+
+// SuspendsWithStep reports whether the write is a workflow's suspension that first stores a step.
+// Such a write requires CombinedWritesLevel.
+func (w *RecordWrite) SuspendsWithStep() bool {
+	return w.Action == ActionSuspendWorkflow && w.Name != ""
+}
+
+// storeStepOf stores the step of a suspension. It returns the suspension that remains, and the
+// outcome of the step. A step whose name is taken may be that of another attempt, so the suspension
+// then does not count it as seen.
+func (s *groupWriter) storeStepOf(w RecordWrite) (*RecordWrite, Outcome, error) {
+	step := w
+	step.Action = ActionStep
+	outcome, err := s.write(&step)
+	if outcome == Done {
+		w.Suspension.Steps++
+	}
+	return &w, outcome, err
+}
+
+// stepOutcome returns the outcome of a step that has just been stored. UpToDate spares a workflow
+// the read before its next step.
+func (s *groupWriter) stepOutcome(r *jobRecord, knownSignals *uint32) (Outcome, error) {
+	if knownSignals == nil || r.cancelling {
+		return Done, nil
+	}
+	// A transaction's cancel is acknowledged before its intent is resolved. Only a read waits for that.
+	held, err := s.parent.locked(s.p, s.p.eventLockKey(r.position))
+	if err != nil {
+		return 0, err
+	}
+	signals, err := s.p.countSignals(s.v, r.handle)
+	if err != nil {
+		return 0, err
+	}
+	if held || signals > *knownSignals {
+		return Done, nil
+	}
+	return UpToDate, nil
 }
 
 // workflowSuspensionMS returns the length of a workflow's suspension, which is 0 if the attempt has

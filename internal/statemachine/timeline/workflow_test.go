@@ -72,7 +72,15 @@ func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
 	j.wakeMS = 0
 }
 
-// suspendWorkflow may miss the newest step, the newest signal or the cancel.
+// stepOutcome returns the outcome of a step with a new name.
+func (j *modelRecord) stepOutcome(step *RecordWrite) Outcome {
+	if step.KnownSignals != nil && int(*step.KnownSignals) == len(j.signals) && !j.cancelling {
+		return UpToDate
+	}
+	return Done
+}
+
+// suspendWorkflow may miss the newest step, the newest signal or the cancel. It may store a step.
 func (j *modelRecord) suspendWorkflow(t *rapid.T, w *waitingWorld) {
 	all := Suspension{Steps: uint32(len(j.steps)), Signals: uint32(len(j.signals)), Cancelling: j.cancelling}
 	all.UntilMS = rapid.SampledFrom([]int64{0, 1, w.nowMS + 1, w.nowMS + oneDayMS, MaxDueMS}).Draw(t, "until")
@@ -85,7 +93,13 @@ func (j *modelRecord) suspendWorkflow(t *rapid.T, w *waitingWorld) {
 	case "cancel":
 		seen.Cancelling = false
 	}
-	w.want(Retrying, j.now, RecordWrite{Action: ActionSuspendWorkflow, Suspension: seen})
+	write := RecordWrite{Action: ActionSuspendWorkflow, Suspension: seen}
+	if rapid.Bool().Draw(t, "with a step") {
+		write.Name = fmt.Sprint("wait ", len(j.steps))
+		write.Value = []byte("began")
+		j.steps[write.Name] = "began"
+	}
+	w.want(Retrying, j.now, write)
 	j.wakeMS, j.backoffMS = 0, 0
 	if seen == all {
 		j.wakeMS = min(cmp.Or(all.UntilMS, MaxDueMS), w.nowMS+MaxWaitMS)
@@ -179,6 +193,43 @@ func TestWorkflowSuspensionsCountAgainstNoLimit(t *testing.T) {
 	if got := w.job(Ref{Position: p}); got.Status != StatusBackoff || got.Failures != 1 {
 		t.Errorf("the job is %+v", got)
 	}
+}
+
+func TestStepIsNotUpToDateWhileATransactionCancelsItsWorkflow(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	w.workflows = true
+	p := w.startWorkflow()
+	w.want(UpToDate, p, RecordWrite{Action: ActionStep, Name: "#1", KnownSignals: new(uint32)})
+	_, err := w.prewriteItem(Item{Cancel: &Ref{MessageID: "a"}, IfPending: true, IfUnfinished: true})
+	w.check(err)
+	w.want(Done, p, RecordWrite{Action: ActionStep, Name: "#2", KnownSignals: new(uint32)})
+}
+
+func TestSuspensionDelaysItsJobOnlyAfterItsOwnStep(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	w.workflows = true
+	p := w.startWorkflow()
+	want := func(status JobStatus, steps int) {
+		t.Helper()
+		if got := w.job(Ref{Position: p}); got.Status != status || len(got.Steps) != steps {
+			t.Fatalf("the job has the status %d and %d steps", got.Status, len(got.Steps))
+		}
+	}
+	write := RecordWrite{Action: ActionSuspendWorkflow, Name: "#1", Suspension: Suspension{Steps: 1}}
+
+	resent := w.delivered(p, write)
+	w.apply(resent)
+	w.apply(resent)
+	want(StatusSnoozed, 2)
+
+	w.want(Retrying, p, write) // Another attempt has not seen that step.
+	want(StatusReady, 2)
+
+	write.Name = "#2"
+	write.Value = make([]byte, MaxRecordBytes+1)
+	write.Suspension.Steps = 2
+	w.want(OverLimit, p, write)
+	want(StatusReady, 2)
 }
 
 func TestWorkflowIsCancelledOnceAllGroupsHaveCleanedUp(t *testing.T) {
