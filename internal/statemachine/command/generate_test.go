@@ -294,6 +294,7 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 			if w.Action == timeline.ActionSuspendWorkflow {
 				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")
+				w.WithStep = rapid.Bool().Draw(t, "with a step")
 			}
 			if w.Action == timeline.ActionWake {
 				w.Suspension.UntilMS = w.DurationMS

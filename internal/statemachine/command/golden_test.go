@@ -44,7 +44,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 				"Assignment.Terms", "Assignment.Custody", "Assignment.NameHash",
 				"Cancel.Force", "Cancel.Exact", "Move.Exact", "RecordWrite.Suspension",
 				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Ref.Undoes", "Policy.HoldsIDs",
-				"RecordWrite.KnownSignals",
+				"RecordWrite.KnownSignals", "RecordWrite.WithStep",
 				"RecordWrite.Start", "RecordWrite.Finish", "RecordWrite.Execution", "SettleBatch.Executions")...)
 		}
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
@@ -121,6 +121,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 	})
 	encodings["wake of a parent"] = timeline.AppendRecordWrite(nil,
 		&timeline.RecordWrite{Action: timeline.ActionWake, Suspension: timeline.Suspension{UntilMS: 300}})
+	encodings["suspension with a step"] = timeline.AppendRecordWrite(nil,
+		&timeline.RecordWrite{Action: timeline.ActionSuspendWorkflow, WithStep: true, Name: "#1", Value: []byte{7}})
 	encodings["step with known signals"] = timeline.AppendRecordWrite(nil,
 		&timeline.RecordWrite{Action: timeline.ActionStep, KnownSignals: new(uint32(300))})
 	encodings["rewrite of a workflow"] = timeline.AppendRecordWrite(nil, &timeline.RecordWrite{

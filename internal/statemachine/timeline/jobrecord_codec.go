@@ -246,13 +246,18 @@ func checkJobRecord(key, value []byte, bad error) (err error) {
 	return err
 }
 
-// actionExtended is set in the action of an encoded write that ends with a Finish, a Start or
-// KnownSignals.
+// actionExtended is set in the action of an encoded write that has WithStep, or that ends with a
+// Finish, a Start or KnownSignals.
 const actionExtended = 0x80
+
+// IsExtended reports whether the write has a field that requires feature level 10.
+func (w *RecordWrite) IsExtended() bool {
+	return w.Finish != nil || w.Start != nil || w.KnownSignals != nil || w.WithStep
+}
 
 // AppendRecordWrite appends a write without its partition.
 func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
-	action := byte(w.Action) | codec.Flag(actionExtended, w.Finish != nil || w.Start != nil || w.KnownSignals != nil)
+	action := byte(w.Action) | codec.Flag(actionExtended, w.IsExtended())
 	b = AppendRef(append(b, action), &w.Event)
 	b = codec.AppendNumbers(b, uint64(w.Group), w.Generation, uint64(w.Attempt), w.Member)
 	b = codec.AppendBytes(b, w.Name)
@@ -313,6 +318,8 @@ func readExtension(d *codec.Reader, w *RecordWrite) {
 		w.Finish = &Finish{Run: d.Uint32(), Signals: readIndexes(d)}
 	case ActionSignal:
 		w.Start = readStart(d)
+	case ActionSuspendWorkflow:
+		w.WithStep = true
 	case ActionStep:
 		w.KnownSignals = new(d.Uint32())
 	default:

@@ -61,9 +61,9 @@ type RecordWrite struct {
 	Rewrite    *Rewrite   // for ActionRewrite
 	SentMS     int64      // for ActionSignal; 0 if the signal counts from its arrival
 
-	// KnownSignals is optional for ActionStep, and allows the outcome UpToDate. It requires
-	// CombinedWritesLevel.
-	KnownSignals *uint32
+	// These fields are optional, and require CombinedWritesLevel.
+	KnownSignals *uint32 // for ActionStep; it allows the outcome UpToDate
+	WithStep     bool    // for ActionSuspendWorkflow, which then first stores Value under Name
 
 	// The remaining fields are optional, and require UnreadSignalsLevel.
 	Finish *Finish // for ActionFinish
@@ -228,7 +228,7 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 				continue
 			}
 		}
-		if write.SuspendsWithStep() {
+		if write.WithStep {
 			write.RecordWrite, *write.outcome, err = s.storeStepOf(*write.RecordWrite)
 			if err != nil {
 				return err

@@ -70,12 +70,6 @@ type Suspension struct {
 	UntilMS        int64 // 0 if the workflow has no timer
 }
 
-// SuspendsWithStep reports whether the write is a workflow's suspension that first stores a step.
-// Such a write requires CombinedWritesLevel.
-func (w *RecordWrite) SuspendsWithStep() bool {
-	return w.Action == ActionSuspendWorkflow && w.Name != ""
-}
-
 // storeStepOf stores the step of a suspension. It returns the suspension that remains, and the
 // outcome of the step. A step whose name is taken may be that of another attempt, so the suspension
 // then does not count it as seen.

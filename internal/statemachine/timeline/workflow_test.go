@@ -95,6 +95,7 @@ func (j *modelRecord) suspendWorkflow(t *rapid.T, w *waitingWorld) {
 	}
 	write := RecordWrite{Action: ActionSuspendWorkflow, Suspension: seen}
 	if rapid.Bool().Draw(t, "with a step") {
+		write.WithStep = true
 		write.Name = fmt.Sprint("wait ", len(j.steps))
 		write.Value = []byte("began")
 		j.steps[write.Name] = "began"
@@ -215,7 +216,7 @@ func TestSuspensionDelaysItsJobOnlyAfterItsOwnStep(t *testing.T) {
 			t.Fatalf("the job has the status %d and %d steps", got.Status, len(got.Steps))
 		}
 	}
-	write := RecordWrite{Action: ActionSuspendWorkflow, Name: "#1", Suspension: Suspension{Steps: 1}}
+	write := RecordWrite{Action: ActionSuspendWorkflow, WithStep: true, Name: "#1", Suspension: Suspension{Steps: 1}}
 
 	resent := w.delivered(p, write)
 	w.apply(resent)
