@@ -84,6 +84,7 @@ var recordOutcomes = map[timeline.Outcome]almanacv1.RecordOutcome{
 	timeline.Elapsed:   almanacv1.RecordOutcome_RECORD_OUTCOME_ELAPSED,
 	timeline.Signalled: almanacv1.RecordOutcome_RECORD_OUTCOME_SIGNALLED,
 	timeline.Restarted: almanacv1.RecordOutcome_RECORD_OUTCOME_RESTARTED,
+	timeline.UpToDate:  almanacv1.RecordOutcome_RECORD_OUTCOME_UP_TO_DATE,
 	timeline.OverLimit: almanacv1.RecordOutcome_RECORD_OUTCOME_UNSPECIFIED,
 }
 
@@ -137,6 +138,7 @@ func recordWriteOf(m *almanacv1.RecordWrite) (timeline.RecordWrite, error) {
 		Partition: id.Partition, Action: recordActionOf(m), Event: timeline.Ref{Position: id.Position},
 		Group: id.Group, Generation: id.Generation, Attempt: id.Attempt, Member: id.Member.ID,
 		Name: m.Name, HasValue: m.Value != nil, Value: m.Value, DurationMS: timeline.Forever, Awaited: m.Awaited,
+		KnownSignals: m.KnownSignals, WithStep: suspendsWithStep(m),
 	}
 	if m.DurationMs != nil {
 		w.DurationMS = *m.DurationMs
@@ -172,8 +174,16 @@ func recordActionOf(m *almanacv1.RecordWrite) timeline.RecordAction {
 	return timeline.RecordAction(m.Action)
 }
 
+func suspendsWithStep(m *almanacv1.RecordWrite) bool {
+	return m.Action == almanacv1.RecordAction_RECORD_ACTION_SUSPEND && m.Suspension != nil && m.Name != ""
+}
+
 func checkRecordWrite(m *almanacv1.RecordWrite) error {
 	uses, known := recordFields[m.Action]
+	if suspendsWithStep(m) {
+		uses.name = true
+		uses.valueBytes = timeline.MaxValueBytes
+	}
 	restarts := m.Action == almanacv1.RecordAction_RECORD_ACTION_RESTART
 	switch {
 	case !known:
@@ -182,6 +192,7 @@ func checkRecordWrite(m *almanacv1.RecordWrite) error {
 	case m.Name != "" && !uses.name, m.Value != nil && uses.valueBytes == 0,
 		m.DurationMs != nil && !uses.duration, len(m.Awaited) > 0 && !uses.awaited,
 		m.Suspension != nil && !uses.awaited, m.Restart != nil && !restarts,
+		m.KnownSignals != nil && m.Action != almanacv1.RecordAction_RECORD_ACTION_STEP,
 		m.Finish != nil && m.Action != almanacv1.RecordAction_RECORD_ACTION_FINISH:
 		return fault.New(fault.Invalid, "the write sets a field that %v does not use", m.Action)
 	case m.GetDurationMs() < 0 || m.GetDurationMs() > timeline.MaxWaitMS:
