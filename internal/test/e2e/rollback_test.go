@@ -165,6 +165,7 @@ func (u *upgrading) works(when string) {
 	u.followsRulesOfItsLevel()
 	u.passJobsOn(when)
 	u.awaitResults(when)
+	u.awaitChildren(when)
 	u.progress(u.keys, 100)
 	u.delivers(u.events, 30)
 	u.runs.awaitNewRun(t, "t")
@@ -258,6 +259,31 @@ func (u *upgrading) awaitResults(when string) {
 				}
 			})
 		}
+	}
+}
+
+// awaitChildren runs a parent whose children end while it is suspended. No node may wake it before
+// the finalization, because the last release cannot decode that command.
+func (u *upgrading) awaitChildren(when string) {
+	queue := client.NewQueue("parents", client.QueueOptions{})
+	child := client.NewTask[int, int](queue, "child", client.TaskOptions{})
+	parent := client.NewWorkflow[int, int](queue, "parent", client.TaskOptions{})
+	stop := u.serve(parent.Handler(func(flow *client.Flow, n int) (int, error) {
+		delayed := child.Using(client.EnqueueOptions{Delay: 500 * time.Millisecond})
+		results, err := delayed.RunChildren(flow, "all", []int{n})
+		if err != nil {
+			return 0, err
+		}
+		return results[0].Value, results[0].Err
+	}), child.Handler(func(_ context.Context, n int) (int, error) { return n, nil }))
+	defer stop()
+	ctx := poll.Context(u.t, time.Minute)
+	handle, err := parent.Enqueue(ctx, u.Client, 7)
+	if err != nil {
+		u.t.Fatal(err)
+	}
+	if got, err := handle.Result(ctx); err != nil || got != 7 {
+		u.t.Errorf("%s, the parent returns %d, %v", when, got, err)
 	}
 }
 
