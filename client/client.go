@@ -90,6 +90,7 @@ import (
 
 	"github.com/almanacdb/almanac/client/internal/results"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
@@ -162,6 +163,8 @@ type Client struct {
 	pool    *transport.Pool
 	results *results.Poller
 	queues  sync.Map // the names of the queues that Queue.ensure has handled
+
+	recordRequests steps.Requests
 
 	onWarning func(message string) // may be nil
 	log       *slog.Logger         // may be nil

@@ -31,6 +31,7 @@ type Job interface {
 type Record struct {
 	Job          Job
 	Pool         *transport.Pool
+	Requests     *Requests
 	Topic, Group string
 	Event        wire.EventID
 
@@ -59,23 +60,21 @@ func (r *Record) Load() (*almanacv1.JobRecord, error) {
 
 // Read returns the job's current record or its summary. It retries until ctx ends.
 func (r *Record) Read(ctx context.Context, summary bool) (*almanacv1.JobRecord, error) {
-	request := &almanacv1.RecordsLoadRequest{
-		Topic: r.Topic, Group: r.Group, Summary: summary,
-		Events: []*almanacv1.EventRef{{Partition: r.Event.Partition, Handle: r.Event.Position()}},
-	}
-	response := new(almanacv1.RecordsLoadResponse)
-	for len(response.Records) == 0 {
-		err := r.Pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
-			return s.Unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
+	event := &almanacv1.EventRef{Partition: r.Event.Partition, Handle: r.Event.Position()}
+	var record *almanacv1.JobRecord
+	for record == nil {
+		err := r.Pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) (e *rpcerr.Error) {
+			record, e = r.Requests.load(ctx, loadTarget{r.target(ctx, s), summary}, event)
+			return e
 		})
 		if err != nil {
 			return nil, err
 		}
 	}
-	if response.Records[0].Status >= almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
+	if record.Status >= almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
 		return nil, r.Job.Lose()
 	}
-	return response.Records[0], nil
+	return record, nil
 }
 
 // reload returns the record with all writes so far.
@@ -86,28 +85,21 @@ func (r *Record) reload() (*almanacv1.JobRecord, error) {
 	return r.Load()
 }
 
-// Write changes the job's record. It retries until ctx ends.
+// Write changes the job's record. It retries until ctx ends. The caller must not reuse w.
 func (r *Record) Write(ctx context.Context, w *almanacv1.RecordWrite) (outcome almanacv1.RecordOutcome, err error) {
 	w.DeliveryId, err = r.Job.DeliveryID()
 	if err != nil {
 		return 0, err
 	}
-	request := &almanacv1.RecordsWriteRequest{
-		Topic: r.Topic, Group: r.Group, Writes: []*almanacv1.RecordWrite{w},
-	}
 	err = r.Pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
-		response := new(almanacv1.RecordsWriteResponse)
-		switch e := s.Unary(ctx, almanacv1.Records_Write_FullMethodName, request, response); {
-		case e != nil:
+		result, e := r.Requests.write(ctx, r.target(ctx, s), w)
+		if e != nil {
 			return e
-		case len(response.Results) != 1:
-			return &rpcerr.Error{
-				Reason: rpcerr.ReasonInternal, Message: "the server did not return one result per write",
-			}
-		case response.Results[0].Error != nil:
-			return rpcerr.FromProto(response.Results[0].Error)
 		}
-		outcome = response.Results[0].Outcome
+		if result.Error != nil {
+			return rpcerr.FromProto(result.Error)
+		}
+		outcome = result.Outcome
 		return nil
 	})
 	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE {
