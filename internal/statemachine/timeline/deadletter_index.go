@@ -184,11 +184,11 @@ func IndexDeadLetters(v storage.View, span base.Span) error {
 
 // hasDeadLetter reports whether a group's dead letters include the event at pos.
 func (p *partition) hasDeadLetter(r storage.Reader, g base.GroupID, pos base.Position) (found bool, err error) {
-	indexed, err := firstUnder(r, append(p.groupPrefix(keys.FamilyDead, g), byEvent))
+	indexed, err := p.hasLetterIndex(r, g, pos.Seq)
 	if err != nil {
 		return false, err
 	}
-	if indexed != nil {
+	if indexed {
 		letters, err := p.copies(r, g, pos.Seq)
 		return len(letters) > 0, err
 	}
@@ -198,6 +198,23 @@ func (p *partition) hasDeadLetter(r storage.Reader, g base.GroupID, pos base.Pos
 		return !found
 	})
 	return found, err
+}
+
+// hasLetterIndex reports whether a group's index of dead letters has any entry. It first looks from
+// a sequence number on. The entries that a purge has just deleted lie before that, and passing
+// over all their tombstones for each letter would make the purge quadratic.
+func (p *partition) hasLetterIndex(r storage.Reader, g base.GroupID, nearSeq uint64) (found bool, err error) {
+	prefix := append(bytes.Clone(p.groupPrefix(keys.FamilyDead, g)), byEvent)
+	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
+	if err != nil {
+		return false, err
+	}
+	defer closeInto(&err, it)
+	found = it.SeekGE(p.copiesKey(g, nearSeq))
+	if !found && it.Error() == nil {
+		found = it.First()
+	}
+	return found, it.Error()
 }
 
 func (p *partition) deadIDPrefix(g base.GroupID, hash uint64) []byte {

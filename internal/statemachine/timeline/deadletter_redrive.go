@@ -1,6 +1,11 @@
 package timeline
 
-import "github.com/almanacdb/almanac/internal/core/base"
+import (
+	"bytes"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
 
 // DeadLetterOp is a command on one group's dead letters in one partition. It either redrives
 // (redelivers) them or purges them. It can also replay any of the partition's events to that group.
@@ -44,6 +49,10 @@ func ApplyDeadLetterOp(env Env, l *DeadLetterOp) (out []Outcome, retrying []base
 	if err != nil {
 		return nil, nil, fatal(err)
 	}
+	env.v, err = p.prefetchLetters(env.v, l)
+	if err != nil {
+		return nil, nil, fatal(err)
+	}
 	s := newRedriver(env, p, &g)
 	for i := range out {
 		out[i] = NotFound
@@ -71,6 +80,42 @@ func ApplyDeadLetterOp(env Env, l *DeadLetterOp) (out []Outcome, retrying []base
 		return out, nil, nil
 	}
 	return out, retrying, fatal(p.writeGroup(env.v, &s.g))
+}
+
+// prefetchLetters returns a view that has read ahead what redriveOrPurge looks up for each of the
+// command's dead letters. Those lookups would otherwise take half of a bulk change's time.
+func (p *partition) prefetchLetters(v storage.View, l *DeadLetterOp) (storage.View, error) {
+	var letters, copies, events, retries [][]byte
+	for _, number := range l.Numbers {
+		letters = append(letters, bytes.Clone(p.deadKey(l.Group, number)))
+	}
+	const keysPerLetter = 4
+	view := newPrefetchedView(v, keysPerLetter*len(letters))
+	if err := view.prefetch(letters); err != nil {
+		return nil, err
+	}
+	for _, number := range l.Numbers {
+		letter := view.values[string(p.deadKey(l.Group, number))]
+		if !letter.exists {
+			continue
+		}
+		d, err := decodeDead(p.id, number, letter.value)
+		if err != nil {
+			return nil, err
+		}
+		pos := d.Event.Position
+		copies = append(copies, bytes.Clone(p.copiesKey(l.Group, pos.Seq)))
+		if l.Redrive {
+			events = append(events, bytes.Clone(p.eventKey(pos)))
+			retries = append(retries, bytes.Clone(p.retryKey(l.Group, pos)))
+		}
+	}
+	for _, list := range [][][]byte{copies, retries, events} {
+		if err := view.prefetch(list); err != nil {
+			return nil, err
+		}
+	}
+	return view, nil
 }
 
 // redriver applies a DeadLetterOp.
@@ -154,6 +199,9 @@ func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Po
 	}
 	if err := s.v.Delete(s.p.deadKey(s.g.Group, number)); err != nil {
 		return 0, base.Position{}, err
+	}
+	if outcome == Retrying { // The job will run again, so its record stays open.
+		return outcome, d.Event.Position, nil
 	}
 	return outcome, d.Event.Position, s.endPurgedRecord(d.Event.Position)
 }
