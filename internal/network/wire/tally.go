@@ -13,6 +13,7 @@ func appendTallyQuery(b []byte, q *timeline.TallyQuery) []byte {
 	b = binary.AppendVarint(b, q.NowMS)
 	b = appendTallyMark(b, &q.From)
 	b = appendInts(b, q.Bytes)
+	b = codec.AppendBool(b, q.OnlyTotals)
 	return codec.AppendList(b, q.Running, func(b []byte, j *timeline.TallyJob) []byte {
 		return codec.AppendPosition(binary.AppendUvarint(b, uint64(j.Partition)), j.Position)
 	})
@@ -21,6 +22,7 @@ func appendTallyQuery(b []byte, q *timeline.TallyQuery) []byte {
 func readTallyQuery(d *codec.Reader) *timeline.TallyQuery {
 	q := &timeline.TallyQuery{Group: base.GroupID(d.Uvarint()), NowMS: d.Varint(), From: readTallyMark(d)}
 	q.Bytes = int(d.Varint())
+	q.OnlyTotals = d.Bool()
 	q.Running = codec.List(d, 3, func(d *codec.Reader, j *timeline.TallyJob) {
 		j.Partition = base.Partition(d.Uint32())
 		j.Position = d.Position()
@@ -31,6 +33,7 @@ func readTallyQuery(d *codec.Reader) *timeline.TallyQuery {
 func appendTallyPage(b []byte, p *timeline.TallyPage) []byte {
 	b = codec.AppendNumbers(b, p.Pending, p.Ready, p.Dead, p.Retrying, p.Elapsed)
 	b = binary.AppendVarint(b, p.ReadyMS)
+	b = binary.AppendUvarint(b, p.Running)
 	return appendTallyMark(b, &p.Next)
 }
 
@@ -39,7 +42,7 @@ func readTallyPage(d *codec.Reader) *timeline.TallyPage {
 		Pending: d.Uvarint(), Ready: d.Uvarint(), Dead: d.Uvarint(), Retrying: d.Uvarint(), Elapsed: d.Uvarint(),
 		ReadyMS: d.Varint(),
 	}
-	return &timeline.TallyPage{Tally: counts, Next: readTallyMark(d)}
+	return &timeline.TallyPage{Tally: counts, Running: d.Uvarint(), Next: readTallyMark(d)}
 }
 
 func appendTallyMark(b []byte, m *timeline.TallyMark) []byte {

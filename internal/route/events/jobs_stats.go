@@ -82,18 +82,9 @@ func (g Groups) groupIfAny(ctx context.Context, t *catalogue.Topic, name string)
 func (g Groups) tallyRange(
 	ctx context.Context, topic base.TopicID, p part, q *timeline.TallyQuery,
 ) (total timeline.Tally, err error) {
-	req := &wire.JobsRequest{
-		Topic: topic, Group: q.Group, From: p.from, To: p.to, Running: true, Limit: timeline.MaxPageEvents,
-	}
-	for req.From < req.To {
-		page, err := g.router.Jobs(ctx, req)
-		if err != nil {
-			return total, err
-		}
-		for _, j := range page.List {
-			q.Running = append(q.Running, timeline.TallyJob{Partition: j.Partition, Position: j.Event.Position})
-		}
-		req.From, req.After = page.Next, page.After
+	q.Running, err = g.runningIn(ctx, topic, q.Group, p)
+	if err != nil {
+		return total, err
 	}
 	for q.From.Partition < p.to {
 		reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: topic, From: p.from, To: p.to, Tally: q})
@@ -104,4 +95,24 @@ func (g Groups) tallyRange(
 		q.From = reply.Tally.Next
 	}
 	return total, nil
+}
+
+// runningIn asks the leader of one range for a group's running jobs.
+func (g Groups) runningIn(
+	ctx context.Context, topic base.TopicID, group base.GroupID, p part,
+) (running []timeline.TallyJob, err error) {
+	req := &wire.JobsRequest{
+		Topic: topic, Group: group, From: p.from, To: p.to, Running: true, Limit: timeline.MaxPageEvents,
+	}
+	for req.From < req.To {
+		page, err := g.router.Jobs(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		for _, j := range page.List {
+			running = append(running, timeline.TallyJob{Partition: j.Partition, Position: j.Event.Position})
+		}
+		req.From, req.After = page.Next, page.After
+	}
+	return running, nil
 }

@@ -18,7 +18,7 @@ import (
 // jobCounts has the numbers of pending, ready, running, delayed and dead jobs.
 type jobCounts [5]uint64
 
-// countedQueue compares the two ways to count the jobs of a polled group.
+// countedQueue compares the statistics and the counts of a polled group with its lists.
 type countedQueue struct {
 	*polled
 	jobs almanacv1.JobsClient
@@ -36,27 +36,50 @@ func (q countedQueue) stats(group string) (*almanacv1.JobsStatsResponse, jobCoun
 	return s, jobCounts{s.Pending, s.Ready, s.Running, s.Delayed, s.Dead}
 }
 
-func (q countedQueue) count() (counts jobCounts) {
+// countAndList returns the count of the jobs in some states, and the length of their list.
+func (q countedQueue) countAndList(states ...almanacv1.JobState) (counted, listed uint64) {
+	s := &almanacv1.JobSelector{States: states}
+	c, err := q.Jobs.Count(q.ctx, &almanacv1.JobsCountRequest{Topic: "t", Group: "g", Selector: s})
+	q.check(c, err)
+	for j, err := range q.Jobs.List(q.ctx, &almanacv1.JobsListRequest{Topic: "t", Group: "g", Selector: s}) {
+		q.check(j, err)
+		listed++
+	}
+	return c.Count, listed
+}
+
+// count returns the count of each state. It fails if a count differs from its list.
+func (q countedQueue) count() (counts jobCounts, err error) {
 	for i, states := range [][]almanacv1.JobState{
 		{almanacv1.JobState_JOB_STATE_PENDING}, {almanacv1.JobState_JOB_STATE_READY},
 		{almanacv1.JobState_JOB_STATE_RUNNING},
 		{almanacv1.JobState_JOB_STATE_BACKOFF, almanacv1.JobState_JOB_STATE_SNOOZED},
 		{almanacv1.JobState_JOB_STATE_DEAD},
+		// Unlike the running jobs alone, these omit a job that was cancelled while it runs.
+		{almanacv1.JobState_JOB_STATE_READY, almanacv1.JobState_JOB_STATE_RUNNING},
+		{almanacv1.JobState_JOB_STATE_RUNNING, almanacv1.JobState_JOB_STATE_DEAD},
 	} {
-		c, err := q.Jobs.Count(q.ctx,
-			&almanacv1.JobsCountRequest{Topic: "t", Group: "g", Selector: &almanacv1.JobSelector{States: states}})
-		q.check(c, err)
-		counts[i] = c.Count
+		counted, listed := q.countAndList(states...)
+		if counted != listed {
+			return counts, fmt.Errorf("the states %v have the count %d, but a list of %d jobs", states, counted, listed)
+		}
+		if i < len(counts) {
+			counts[i] = counted
+		}
 	}
-	return counts
+	return counts, nil
 }
 
-// quiet waits until the shortest delays have passed, and returns the counts on which both agree.
+// quiet waits until the shortest delays have passed, and returns the counts on which all agree.
 func (q countedQueue) quiet(after string) (counts jobCounts) {
 	q.t.Helper()
 	poll.Until(q.t, 30*time.Second, "equal counts after "+after, func(context.Context) error {
 		_, counts = q.stats("g")
-		if want := q.count(); counts != want {
+		want, err := q.count()
+		if err != nil {
+			return err
+		}
+		if counts != want {
 			return fmt.Errorf("the statistics are %v, want %v", counts, want)
 		}
 		return nil

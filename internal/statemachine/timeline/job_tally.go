@@ -25,6 +25,8 @@ type TallyQuery struct {
 	Bytes int // the page ends after it has passed over events of this total size
 	// Running lists the jobs that are not ready although they look so. Only the leader knows them.
 	Running []TallyJob
+	// OnlyTotals counts only Pending, Retrying and Dead, which need no pass over the ready jobs.
+	OnlyTotals bool
 }
 
 // TallyJob identifies a job within its topic and group.
@@ -66,7 +68,8 @@ func (t *Tally) Delayed() uint64 {
 // TallyPage is the response to a TallyQuery.
 type TallyPage struct {
 	Tally
-	Next TallyMark // after the last page, its partition follows the queried ones
+	Running uint64    // the jobs of TallyQuery.Running that the page has passed, unless they are withdrawn
+	Next    TallyMark // after the last page, its partition follows the queried ones
 }
 
 // ReadTally counts jobs from q.From up to the partition `to`, exclusively.
@@ -81,7 +84,7 @@ func ReadTally(
 	}
 	for t.Next.Partition < to && t.bytesLeft > 0 {
 		t.p = newPartition(base.PartitionID{Topic: topic, Partition: t.Next.Partition})
-		if err := t.countPartition(q.Group); err != nil {
+		if err := t.countPartition(q); err != nil {
 			return TallyPage{}, err
 		}
 	}
@@ -101,13 +104,13 @@ type tallier struct {
 }
 
 // countPartition continues at t.Next, and moves that to the next partition unless the page is full.
-func (t *tallier) countPartition(group base.GroupID) error {
+func (t *tallier) countPartition(q *TallyQuery) error {
 	meta, _, err := t.p.readMeta(t.r)
 	if err != nil {
 		return err
 	}
 	var exists bool
-	t.g, exists, err = ReadGroup(t.r, t.p.id, group)
+	t.g, exists, err = ReadGroup(t.r, t.p.id, q.Group)
 	if err != nil {
 		return err
 	}
@@ -118,19 +121,25 @@ func (t *tallier) countPartition(group base.GroupID) error {
 		t.Retrying += uint64(t.g.Retrying)
 		t.Dead += t.g.Dead
 	}
-	if t.g.Retrying > 0 && t.Next.Event == (base.Position{}) {
-		if err := t.countRetries(); err != nil {
+	if !q.OnlyTotals {
+		if err := t.countReady(); err != nil {
 			return err
 		}
-	}
-	if err := t.countUntried(); err != nil {
-		return err
 	}
 	if t.bytesLeft <= 0 {
 		return nil
 	}
 	t.Next = TallyMark{Partition: t.p.id.Partition + 1}
 	return t.countPending(&meta)
+}
+
+func (t *tallier) countReady() error {
+	if t.g.Retrying > 0 && t.Next.Event == (base.Position{}) {
+		if err := t.countRetries(); err != nil {
+			return err
+		}
+	}
+	return t.countUntried()
 }
 
 // countRetries counts the retry entries whose time has come.
@@ -219,7 +228,7 @@ func (t *tallier) countEvent(events *positions, notBeforeMS int64) error {
 	if flags&FlagReplaced != 0 {
 		return t.countDecoded(turn)
 	}
-	t.countUnlessRunning(turn)
+	t.countJob(turn, false)
 	return nil
 }
 
@@ -236,18 +245,19 @@ func (t *tallier) countDecoded(turn RetryTurn) error {
 	if err != nil {
 		return err
 	}
-	if !obsolete {
-		t.countUnlessRunning(turn)
-	}
+	t.countJob(turn, obsolete)
 	return nil
 }
 
-func (t *tallier) countUnlessRunning(turn RetryTurn) {
-	if t.running[TallyJob{t.p.id.Partition, turn.Position}] {
-		return
+// countJob counts a due job. An obsolete one can finish its attempt, but starts no other.
+func (t *tallier) countJob(turn RetryTurn, obsolete bool) {
+	switch {
+	case t.running[TallyJob{t.p.id.Partition, turn.Position}]:
+		t.Running++
+	case !obsolete:
+		t.Ready++
+		t.ReadyMS = earliest(t.ReadyMS, max(turn.NotBeforeMS, turn.Position.DueMS))
 	}
-	t.Ready++
-	t.ReadyMS = earliest(t.ReadyMS, max(turn.NotBeforeMS, turn.Position.DueMS))
 }
 
 func (t *tallier) countPending(meta *Stats) error {

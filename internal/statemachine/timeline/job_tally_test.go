@@ -55,18 +55,31 @@ func compareTally(r storage.Reader, id base.PartitionID, group base.GroupID, clo
 	for _, bytes := range []int{1, math.MaxInt} {
 		q := &TallyQuery{Group: group, NowMS: nowMS, Running: running, Bytes: bytes}
 		var got Tally
+		var gotRunning uint64
 		for q.From.Partition = id.Partition; q.From.Partition == id.Partition; {
 			page, err := ReadTally(r, id.Topic, id.Partition+1, clockMS, q)
 			if err != nil {
 				return err
 			}
 			got.Add(&page.Tally)
+			gotRunning += page.Running
 			q.From = page.Next
 		}
 		got.Retrying, got.Elapsed = got.Delayed(), 0
 		if got != want {
 			return fmt.Errorf("in pages of %d bytes, the tally of group %d is %+v, want %+v", bytes, group, got, want)
 		}
+		if gotRunning != uint64(len(running)) {
+			return fmt.Errorf("in pages of %d bytes, group %d runs %d jobs, want %v", bytes, group, gotRunning, running)
+		}
+	}
+	totals, err := ReadTally(r, id.Topic, id.Partition+1, clockMS,
+		&TallyQuery{Group: group, NowMS: nowMS, From: TallyMark{Partition: id.Partition}, OnlyTotals: true})
+	if err != nil {
+		return err
+	}
+	if totals.Pending != want.Pending || totals.Dead != want.Dead || totals.Next.Partition == id.Partition {
+		return fmt.Errorf("the totals of group %d are %+v, want %+v", group, totals, want)
 	}
 	return nil
 }

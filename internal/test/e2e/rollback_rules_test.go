@@ -43,4 +43,5 @@ func (u *upgrading) followsRulesOfItsLevel() {
 	u.mustRun("event", "publish", topic, "x", "--id", "next", "--key", "k")
 	expect("event get TOPIC --id next --key k", noRecords, `"wait_reason":"dead_key"`)
 	expect("event get TOPIC --id sync --key k", noRecords, `"attempts":[{"outcome":"failed"`)
+	expect("event count TOPIC --group g --state pending,ready,running,dead", `"count":3`, `"count":4`)
 }
