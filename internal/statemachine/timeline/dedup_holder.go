@@ -53,26 +53,32 @@ func (a *publisher) checkHolder(e *NewEvent, j *evaluation) error {
 
 // checkHolderInWindow makes an event a duplicate, unless its holder has lapsed.
 func (a *publisher) checkHolderInWindow(e *NewEvent, j *evaluation) error {
-	holder, err := a.eventAt(j.taken.now)
+	lapsed, err := a.supplantsHolderOf(e, &j.taken)
 	if err != nil {
 		return err
 	}
-	if holder != nil && expiresHeader.stored(holder.Headers) != 0 {
-		groups, err := a.p.holdingGroups(a.v)
-		if err != nil {
-			return err
-		}
-		lapsed, err := a.supplants(e, groups, holder)
-		if err != nil {
-			return err
-		}
-		if lapsed {
-			j.deadTask = holder.Position
-			return nil
-		}
+	if lapsed {
+		j.deadTask = j.taken.now
+	} else {
+		j.result = duplicateOf(j.taken.located)
 	}
-	j.result = duplicateOf(j.taken.located)
 	return nil
+}
+
+// supplantsHolderOf is like supplants, but reads the holder's event only if that can expire.
+func (a *publisher) supplantsHolderOf(e *NewEvent, entry *takenID) (bool, error) {
+	if !entry.expires {
+		return false, nil
+	}
+	holder, err := a.eventAt(entry.now)
+	if err != nil || holder == nil {
+		return false, err
+	}
+	groups, err := a.p.holdingGroups(a.v)
+	if err != nil {
+		return false, err
+	}
+	return a.supplants(e, groups, holder)
 }
 
 // checkUnfinishedHolder is checkHolder for a holder that is unfinished or dead.
@@ -207,8 +213,7 @@ func (e *editor) releaseID(name jobName, pos base.Position, ev *Event) error {
 			return err
 		}
 		entry.in.level += firstKeyedLevel
-		entry.described = true
-		entry.enqueue = enqueueOf(ev.Headers)
+		entry.describe(ev)
 	}
 	entry.cancelled = true
 	spared, err := e.sparedPredecessor(ev)

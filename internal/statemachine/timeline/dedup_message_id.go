@@ -116,13 +116,21 @@ type takenID struct {
 	located       // the event's current and original position; the event may no longer exist
 	fresh   bool  // this command created the entry and has not written it yet
 
-	// described is set if the next field is valid. An entry from before KeyedIDLevel has it only if
-	// a lookup has found its event.
+	// described is set if the next two fields are valid. An entry from before KeyedIDLevel has them
+	// only if a lookup has found its event.
 	described bool
 	enqueue
+	expires   bool // the event has HeaderExpires, so it can lapse
 	cancelled bool // the ID is free, except against a retry of its enqueue
 
 	replaced bool // an earlier publish, validated but not written yet, will replace this event
+}
+
+// describe makes the entry remember what a duplicate must know of its event.
+func (t *takenID) describe(e *Event) {
+	t.described = true
+	t.enqueue = enqueueOf(e.Headers)
+	t.expires = expiresHeader.stored(e.Headers) != 0
 }
 
 // expiredID is the ID of an event that is due at once, in a topic without a deduplication window.
@@ -231,8 +239,7 @@ func (p *partition) belongsTo(r storage.Reader, clockMS int64, entry *takenID, n
 	if e == nil {
 		return true, nil
 	}
-	entry.described = true
-	entry.enqueue = enqueueOf(e.Headers)
+	entry.describe(e)
 	return name.matches(e), nil
 }
 
@@ -275,8 +282,7 @@ func (a *publisher) take(name jobName, freeMS int64, ev *Event) {
 	freeMS = max(freeMS, a.clockMS)
 	entry := takenID{in: a.bucketUntil(freeMS), freeMS: freeMS, located: located{ev.Position, ev.Handle}, fresh: true}
 	if a.rules.keyedIDs {
-		entry.described = true
-		entry.enqueue = enqueueOf(ev.Headers)
+		entry.describe(ev)
 	}
 	if freeMS > a.clockMS {
 		a.taken[name] = entry
@@ -429,12 +435,19 @@ func decodeBucket(suffix []byte) (b bucket, valid bool) {
 	return bucket{suffix[0], number}, suffix[0] < bucketLevels
 }
 
+// Flags of a described entry. The values are stored on disk; never renumber them.
+const (
+	idCancelled = 1 << iota
+	idExpires
+)
+
 func appendID(b []byte, t *takenID) []byte {
 	if !t.described {
 		return appendLocated(codec.AppendNumbers(append(b, idFormat), uint64(t.freeMS)), &t.located)
 	}
 	b = appendLocated(codec.AppendNumbers(append(b, idFormatDescribed), uint64(t.freeMS)), &t.located)
-	return codec.AppendBool(codec.AppendNumbers(b, t.task, t.origin), t.cancelled)
+	b = codec.AppendNumbers(b, t.task, t.origin)
+	return append(b, codec.Flag(idCancelled, t.cancelled)|codec.Flag(idExpires, t.expires))
 }
 
 func decodeID(p base.PartitionID, value []byte) (takenID, error) {
@@ -448,7 +461,12 @@ func decodeID(p base.PartitionID, value []byte) (takenID, error) {
 	t := takenID{freeMS: int64(r.Uvarint()), located: readLocated(&r), described: described}
 	if described {
 		t.enqueue = enqueue{task: r.Uvarint(), origin: r.Uvarint()}
-		t.cancelled = r.Bool()
+		flags := r.Byte()
+		if flags > idCancelled|idExpires {
+			r.Fail("a message ID entry has the unknown flags %x", flags)
+		}
+		t.cancelled = flags&idCancelled != 0
+		t.expires = flags&idExpires != 0
 	}
 	if t.freeMS < 0 {
 		r.Fail("the expiry time %d ms is negative", t.freeMS)

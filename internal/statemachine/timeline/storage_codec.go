@@ -49,7 +49,7 @@ const (
 // These formats require KeyedIDLevel.
 const (
 	metaFormatKeyed   = 2 // adds the set of keyed buckets
-	idFormatDescribed = 2 // adds the task, the origin, and whether the job is cancelled
+	idFormatDescribed = 2 // adds the task, the origin, and whether the job is cancelled or expires
 )
 
 // appendMeta appends a partition's meta record.

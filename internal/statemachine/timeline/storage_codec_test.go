@@ -78,6 +78,8 @@ func TestRecordsOnDisk(t *testing.T) {
 		{"meta", "02" + "04" + "03" + "00" + "01" + "000000" + "000000" + "0000",
 			appendMeta(nil, &Stats{NextSeq: 3, Buckets: buckets{1, 4}})},
 		{"id", "02" + "ac02" + "0a" + "09" + "00" + "07" + "08" + "01", appendID(nil, cancelledID())},
+		{"id", "02" + "ac02" + "0a" + "09" + "00" + "00" + "00" + "02",
+			appendID(nil, &takenID{freeMS: 300, located: cancelledID().located, described: true, expires: true})},
 		{"request", "01" + "02" + "d00f" + "05" + "00", appendPublishResults(nil, []Published{known(1000, 5)})},
 		{"id", "01" + "ac02" + "0a" + "09" + "00",
 			appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(5, 9)}})},
