@@ -1,6 +1,8 @@
 package timeline
 
 import (
+	"math"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -21,19 +23,20 @@ const (
 	willExpire
 )
 
+// futureGroup stands for the first group of a topic that has none yet. No record has this ID.
+const futureGroup base.GroupID = math.MaxUint64
+
 // lapseOf returns what holds for an event in all the given groups, by its expiry before a time.
 func (p *partition) lapseOf(r storage.Reader, groups []Group, e *Event, beforeMS int64) (lapse, error) {
-	lifetimeMS := expiresHeader.stored(e.Headers)
-	if lifetimeMS == 0 || e.Position.DueMS+lifetimeMS >= beforeMS || e.Flags.Withdrawn() {
+	if e.Flags.Withdrawn() {
 		return notLapsed, nil
 	}
-	promised, err := p.hasStartingSignal(r, e)
-	if err != nil || promised {
-		return notLapsed, err
+	if len(groups) == 0 {
+		groups = []Group{{Group: futureGroup}}
 	}
 	all := willExpire
 	for i := range groups {
-		one, err := p.lapseInGroup(r, &groups[i], e)
+		one, err := p.lapseInGroup(r, &groups[i], e, beforeMS)
 		if err != nil {
 			return notLapsed, err
 		}
@@ -42,17 +45,17 @@ func (p *partition) lapseOf(r storage.Reader, groups []Group, e *Event, beforeMS
 	return all, nil
 }
 
-func (p *partition) lapseInGroup(r storage.Reader, g *Group, e *Event) (lapse, error) {
+func (p *partition) lapseInGroup(r storage.Reader, g *Group, e *Event, beforeMS int64) (lapse, error) {
+	expiryMS, err := ExpiryMS(r, p.id, g.Group, e)
+	if err != nil || expiryMS == 0 || expiryMS >= beforeMS {
+		return notLapsed, err
+	}
 	state, err := p.deliveryState(r, g, e.Position)
 	if err != nil || !state.isOpen() {
 		return notLapsed, err
 	}
 	_, assigned, err := r.Get(p.assignmentKey(g.Group, e.Position))
 	if err != nil || assigned {
-		return notLapsed, err
-	}
-	record, err := p.readRecord(r, g.Group, e.Position)
-	if err != nil || record.started() {
 		return notLapsed, err
 	}
 	entry, _, err := p.readRetry(r, g.Group, e.Position)
