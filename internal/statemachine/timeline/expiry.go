@@ -1,7 +1,6 @@
 package timeline
 
 import (
-	"cmp"
 	"slices"
 	"strconv"
 
@@ -34,7 +33,7 @@ func ExpiryMS(r storage.Reader, id base.PartitionID, g base.GroupID, e *Event) (
 	if err != nil || promised {
 		return 0, err
 	}
-	return e.Position.DueMS + lifetimeMS, nil
+	return max(e.Position.DueMS+lifetimeMS, 1), nil // 0 would mean no limit.
 }
 
 // countExpiryFrom corrects the expiry of an event whose publisher has stated a due time, which may
@@ -47,7 +46,10 @@ func (e *editor) countExpiryFrom(statedMS int64, ev *Event) {
 	if lifetimeMS == 0 {
 		return
 	}
-	leftMS := cmp.Or(max(statedMS, 0)+lifetimeMS-e.clockMS, -1) // 0 would mean no expiry.
+	leftMS := max(statedMS, 0) + lifetimeMS - e.clockMS
+	if leftMS <= 0 {
+		leftMS = min(max(leftMS, -expiresHeader.max), maxPassedExpiry)
+	}
 	ev.Headers = slices.Clone(ev.Headers)
 	i := slices.IndexFunc(ev.Headers, func(h Header) bool { return h.Name == HeaderExpires })
 	ev.Headers[i].Value = strconv.AppendInt(nil, leftMS, 10)

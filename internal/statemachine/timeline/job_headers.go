@@ -27,6 +27,17 @@ var (
 	expiresHeader  = jobHeader{HeaderExpires, MaxDueMS}
 )
 
+// maxPassedExpiry is the highest value of HeaderExpires that marks an event as expired on arrival.
+// countExpiryFrom stores such values, so a copy of a stored event can have one. 0 and -1 stay
+// invalid, because their publisher probably means "never".
+const maxPassedExpiry = -2
+
+// isValid reports whether a publisher may send the header's first value.
+func (h jobHeader) isValid(headers []Header) bool {
+	n := h.stored(headers)
+	return n > 0 || (h == expiresHeader && n <= maxPassedExpiry)
+}
+
 // value returns 0 if the header is absent or invalid. An earlier release has stored any value.
 func (h jobHeader) value(headers []Header) int64 { return max(h.stored(headers), 0) }
 
@@ -56,7 +67,7 @@ func CheckJobHeaders(headers []Header) (found bool, f *fault.Error) {
 		default:
 			continue
 		}
-		if h.value(headers[i:]) == 0 {
+		if !h.isValid(headers[i:]) {
 			return true, fault.New(fault.Invalid, "the header %s must be a whole number from 1 to %d, not %.40q",
 				h.name, h.max, headers[i].Value)
 		}
