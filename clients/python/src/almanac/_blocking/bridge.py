@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from almanac._blocking.greenlets import separate_from_other_greenlets
+from almanac._blocking.reader import BatchReader
 from almanac._blocking.threads import ThreadPool
 from almanac._core.callbacks import call_blocking
 
@@ -208,27 +209,23 @@ def checked(check: Callable[..., None], method: Callable[P, T]) -> Callable[P, T
     return adapted
 
 
-def iterating(
-    method: Callable[Concatenate[A, P], AsyncGenerator[T, None]], step: int = 1
-) -> Callable[Concatenate[Wrapper[A], P], Generator[T, None, None]]:
-    """Adapt an asynchronous generator method. The event loop closes an abandoned generator.
+def iterate(items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    """Yield the items of an asynchronous generator, which may run ahead of the caller."""
+    loop, reader = _loop(), BatchReader(items)
+    try:
+        while batch := run(reader.take()):
+            yield from batch
+    finally:
+        loop.call_soon_threadsafe(reader.stop)
 
-    The iterator takes `step` items at a time, because changing threads costs more than an item.
-    """
+
+def iterating(
+    method: Callable[Concatenate[A, P], AsyncGenerator[T, None]],
+) -> Callable[Concatenate[Wrapper[A], P], Generator[T, None, None]]:
+    """Adapt an asynchronous generator method."""
 
     @functools.wraps(method)
     def adapted(self: Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
-        items = method(self._async, *args, **kwargs)
-
-        async def advance() -> list[T]:
-            taken: list[T] = []
-            async for item in items:
-                taken.append(item)
-                if len(taken) == step:
-                    break
-            return taken
-
-        while taken := run(advance()):
-            yield from taken
+        yield from iterate(method(self._async, *args, **kwargs))
 
     return adapted

@@ -104,7 +104,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
     put = blocking(AsyncAlmanac.put)
     delete = blocking(AsyncAlmanac.delete)
     revision = blocking(AsyncAlmanac.revision)
-    scan = iterating(AsyncAlmanac.scan, step=32)
+    scan = iterating(AsyncAlmanac.scan)
     watch = iterating(AsyncAlmanac.watch)
 
     create_topic = blocking(AsyncAlmanac.create_topic)
@@ -114,7 +114,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
     cancel = blocking(AsyncAlmanac.cancel)
     reschedule = blocking(AsyncAlmanac.reschedule)
     get_event = blocking(AsyncAlmanac.get_event)
-    list_events = iterating(AsyncAlmanac.list_events, step=32)
+    list_events = iterating(AsyncAlmanac.list_events)
 
     result = blocking(AsyncAlmanac.result)
     get_job = blocking(AsyncAlmanac.get_job)

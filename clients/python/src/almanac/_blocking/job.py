@@ -1,14 +1,16 @@
 """What blocking handlers and transactions receive."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-from almanac._blocking.bridge import Wrapper, blocking, direct, iterating, run_with_callback
+from almanac._blocking.bridge import Wrapper, blocking, direct, iterate, run_with_callback
 from almanac._core.callbacks import call_blocking
 from almanac._core.misuse import bind_step, invoke_step
+from almanac._core.values import Key
 from almanac._events import records
 from almanac._events.job import Job
+from almanac._keys.keys import Entry, span
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
 
@@ -23,13 +25,26 @@ class Transaction(Wrapper[AsyncTransaction]):
         self._async = transaction
 
     get = blocking(AsyncTransaction.get)
-    scan = iterating(AsyncTransaction.scan)
     put = direct(AsyncTransaction.put)
     delete = direct(AsyncTransaction.delete)
     publish = direct(AsyncTransaction.publish)
     cancel = direct(AsyncTransaction.cancel)
     reschedule = direct(AsyncTransaction.reschedule)
     send_signal = direct(AsyncTransaction.send_signal)
+
+    def scan(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        keyspace: str | None = None,
+    ) -> Generator[Entry, None, None]:
+        """Iterate over keys in order. The loop may write keys, but does not visit those it adds."""
+        with self._async._scanning(keyspace, *span(prefix, start, end), reverse=reverse) as (source, visit):
+            for stored in iterate(source):
+                yield from visit(stored)
 
 
 class BlockingJob(Job, Wrapper[AsyncJob]):

@@ -11,7 +11,7 @@ class Jobs(Wrapper[AsyncJobs]):
         self._async = jobs
 
     count = blocking(AsyncJobs.count)
-    list = iterating(AsyncJobs.list, step=32)
+    list = iterating(AsyncJobs.list)
     retry = blocking(AsyncJobs.retry)
     cancel = blocking(AsyncJobs.cancel)
     delete = blocking(AsyncJobs.delete)

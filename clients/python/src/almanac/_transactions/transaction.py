@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from almanac import api
 from almanac._core.callbacks import call_async
@@ -42,6 +42,13 @@ class PendingPublish:
 
     outcome: PublishOutcome | None = None
     """The commit sets it. It can remain None if the commit's first response was lost."""
+
+
+class _Scan(NamedTuple):
+    source: AsyncGenerator[Entry, None]
+    """It may be read ahead of the caller."""
+    visit: Callable[[Entry], Iterator[Entry]]
+    """Yields what the caller sees of an entry, if anything. It must keep pace with the caller."""
 
 
 class AsyncTransaction:
@@ -94,23 +101,11 @@ class AsyncTransaction:
         keyspace: str | None = None,
     ) -> AsyncGenerator[Entry, None]:
         """Iterate over keys in order. The loop may write keys, but does not visit those it adds."""
-        keyspace, (start, end) = self._resolve(keyspace), keys.span(prefix, start, end)
-        # The read set covers only the keys up to the last one that the caller has seen.
-        read = api.RangeRequest(keyspace=keyspace, key=start, end=end, to_end=not end)
-        self._whole_spans[id(read)] = copy.copy(read)
-        request = api.ScanRequest(keyspace=keyspace, start=start, end=end, reverse=reverse, same_keyspace=True)
-        with self._reading():
-            async with aclosing(self._scan_with_own_writes(request)) as entries:
-                async for stored in entries:
-                    self._read_spans[id(read)] = read
-                    if entry := self._writes.get((keyspace, stored.key), stored):
-                        if reverse:
-                            read.key = entry.key
-                        else:
-                            read.end, read.to_end = keys.successor(entry.key), False
+        with self._scanning(keyspace, *keys.span(prefix, start, end), reverse=reverse) as (source, visit):
+            async with aclosing(source):
+                async for stored in source:
+                    for entry in visit(stored):
                         yield entry
-                        read.key, read.end, read.to_end = start, end, not end
-        self._read_spans[id(read)] = read
 
     def put(self, key: Key, value: object, *, keyspace: str | None = None) -> None:
         """Write a key. The value is bytes, text, or any other value as JSON."""
@@ -200,6 +195,28 @@ class AsyncTransaction:
             if error.reason in _OUTDATED:
                 self._outdated = error
             raise
+
+    @contextmanager
+    def _scanning(self, keyspace: str | None, start: bytes, end: bytes, *, reverse: bool) -> Iterator[_Scan]:
+        """Record a scan in the read set, up to the last key that the caller has seen."""
+        keyspace = self._resolve(keyspace)
+        read = api.RangeRequest(keyspace=keyspace, key=start, end=end, to_end=not end)
+        self._whole_spans[id(read)] = copy.copy(read)
+
+        def visit(stored: Entry) -> Iterator[Entry]:
+            self._read_spans[id(read)] = read
+            if entry := self._writes.get((keyspace, stored.key), stored):
+                if reverse:
+                    read.key = entry.key
+                else:
+                    read.end, read.to_end = keys.successor(entry.key), False
+                yield entry
+                read.key, read.end, read.to_end = start, end, not end
+
+        request = api.ScanRequest(keyspace=keyspace, start=start, end=end, reverse=reverse, same_keyspace=True)
+        with self._reading():
+            yield _Scan(self._scan_with_own_writes(request), visit)
+        self._read_spans[id(read)] = read
 
     async def _scan_with_own_writes(self, request: api.ScanRequest) -> AsyncGenerator[Entry, None]:
         """Yield the stored keys, and a placeholder for each other key that has been written."""
