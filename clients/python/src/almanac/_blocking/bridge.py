@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -132,12 +131,12 @@ class _Call(Generic[T]):
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Wait for a coroutine's result. An interruption, such as Ctrl-C, cancels the coroutine."""
-    ended: Future[None] = Future()
-    call = _Call(coroutine, ended.set_result)
+    running = threading.Lock()  # A Future costs several times as much.
+    running.acquire()
+    call = _Call(coroutine, lambda _: running.release())
     try:
-        while not ended.done():
-            with suppress(FutureTimeoutError):
-                ended.result(_SIGNAL_CHECK_INTERVAL)
+        while not running.acquire(timeout=_SIGNAL_CHECK_INTERVAL):
+            pass
     except BaseException:
         call.cancel()
         raise

@@ -90,7 +90,9 @@ class Batcher(Generic[Item, Result]):
         return batch
 
     async def _complete(self, batch: list[_Call[Item, Result]]) -> None:
-        request = asyncio.ensure_future(self._send([call.item for call in batch], batch[0].deadline - time.monotonic()))
+        """Send a batch. It cancels its own task once all callers have given up."""
+        request = asyncio.current_task()
+        assert request is not None
         pending = (call.future for call in batch if not call.future.done())
 
         def abort_if_abandoned(_: object = None) -> None:
@@ -102,16 +104,12 @@ class Batcher(Generic[Item, Result]):
         abort_if_abandoned()
         results: Sequence[Result | Exception]
         try:
-            results = await request
-        except asyncio.CancelledError:
-            if all(call.future.cancelled() for call in batch):
-                return  # The other half of a split batch may still have callers.
-            raise
+            results = await self._send([call.item for call in batch], batch[0].deadline - time.monotonic())
         except AlmanacError as error:
             if len(batch) > 1 and error.reason in _SPLIT:
                 for half in batch[: len(batch) // 2], batch[len(batch) // 2 :]:
                     if waiting := [call for call in half if not call.future.cancelled()]:
-                        await self._complete(waiting)
+                        await asyncio.wait([self._spawn(self._complete(waiting))])
                 return
             results = [error, *(copy.copy(error) for _ in batch[1:])]
         except Exception as error:

@@ -25,6 +25,7 @@ from almanac._core.errors import (
     from_json,
     unknown_outcome,
 )
+from almanac._transport.sockets import CoalescingBackend
 
 TLS = str | os.PathLike[str] | ssl.SSLContext
 
@@ -83,7 +84,9 @@ class Connections:
     """A pool of the connections of httpcore, on which httpx is built.
 
     Their own pool spends time on every request that is quadratic in its size. With the models of
-    httpx, it also adds about a fifth to the CPU time of a small request.
+    httpx, it also adds about a fifth to the CPU time of a small request. aiohttp needs less CPU
+    time, but it cannot drop the idle connections of a silent node, and its timeouts for silence do
+    not cover an upload.
     """
 
     def __init__(self, tls: TLS | None) -> None:
@@ -127,7 +130,9 @@ class Connections:
         if self._tls is None and origin.scheme == b"https":
             self._tls = ssl.create_default_context()
         context = None if self._tls is None else self._reload(self._tls)
-        return httpcore.AsyncHTTPConnection(origin, context, keepalive_expiry=_KEEPALIVE_TIMEOUT)
+        return httpcore.AsyncHTTPConnection(
+            origin, context, keepalive_expiry=_KEEPALIVE_TIMEOUT, network_backend=CoalescingBackend()
+        )
 
     def _reload(self, tls: TLS) -> ssl.SSLContext:
         """Read renewed certificates. While their files are incomplete, keep the previous ones."""
