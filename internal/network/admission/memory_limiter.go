@@ -63,19 +63,24 @@ func (in *MemoryLimiter) Replays() *MemoryLimiter {
 	return in.replays
 }
 
-// Hints returns the MemoryLimiter that all optional background work shares. It leaves three
-// quarters of the budget to calls.
+// Hints returns the MemoryLimiter that all optional background work shares. It is limited to a
+// fifth of the budget, so that the largest call still fits.
 func (in *MemoryLimiter) Hints() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
 	}
 	in.hintsOnce.Do(func() {
 		in.hints = &MemoryLimiter{
-			Bytes: in.Bytes, part: NewPool(in.Bytes.Limit() / 4),
+			Bytes: in.Bytes, part: NewPool(in.Bytes.Limit() / 5),
 			partFull: func() error { return fault.New(fault.Busy, "this node has no memory for more background work") },
 		}
 	})
 	return in.hints
+}
+
+// HalfFull reports whether the calls of a partial limiter, such as Hints, use half of its limit.
+func (in *MemoryLimiter) HalfFull() bool {
+	return in.part != nil && 2*in.part.Used() >= in.part.Limit()
 }
 
 func (in *MemoryLimiter) newPart(full func() error) *MemoryLimiter {

@@ -15,8 +15,11 @@ import (
 const (
 	// maxChildrenWait is the longest interval between two polls of a parent.
 	maxChildrenWait = time.Minute
+	// maxShortWait separates the long waits, which may use only half of the memory. They would
+	// otherwise take all of it, because they release it so rarely.
+	maxShortWait = maxChildrenWait / 2
 	// childrenWaitBytes accounts for the goroutines and the request that wait for one Children.
-	childrenWaitBytes = 32 << 10
+	childrenWaitBytes = 64 << 10
 )
 
 // Children names jobs whose parent can continue once all of them have ended.
@@ -41,6 +44,9 @@ func (g *Gateway) WakeAfterChildren(
 ) {
 	leftMS := min(suspension.Suspension.UntilMS-g.store.Timestamps().OracleTime(), maxChildrenWait.Milliseconds())
 	if leftMS <= 0 || g.store.Level() < timeline.WakeLevel {
+		return
+	}
+	if leftMS > maxShortWait.Milliseconds() && memory.Hints().HalfFull() {
 		return
 	}
 	reserved := memory.Hints().Begin()

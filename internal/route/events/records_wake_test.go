@@ -32,6 +32,7 @@ type parent struct {
 	*family
 	position base.Position
 	attempt  uint32
+	interval time.Duration // between its polls
 }
 
 func (f *family) newParent() *parent {
@@ -39,7 +40,7 @@ func (f *family) newParent() *parent {
 	batch := events.Batch{Topic: "t", Events: []timeline.NewEvent{{Headers: headers}}}
 	results, err := f.gateway.Publish(f.t.Context(), batch)
 	must(err)
-	return &parent{family: f, position: results[0].Position}
+	return &parent{family: f, position: results[0].Position, interval: time.Minute}
 }
 
 func (p *parent) read() (timeline.JobStatus, int64) {
@@ -50,14 +51,14 @@ func (p *parent) read() (timeline.JobStatus, int64) {
 	return found.List[0].Status, found.NowMS
 }
 
-// suspend suspends the parent for a minute. Each call is a list of children, by their indexes.
+// suspend suspends the parent until its next poll. Each call lists the indexes of its children.
 func (p *parent) suspend(calls ...[]int) {
 	_, nowMS := p.read()
 	p.attempt++
 	w := &events.RecordWrite{RecordWrite: timeline.RecordWrite{
 		Partition: base.PartitionID{Topic: p.topic.ID}, Action: timeline.ActionSuspendWorkflow,
 		Event: timeline.Ref{Position: p.position}, Group: p.group, Attempt: p.attempt,
-		Suspension: timeline.Suspension{UntilMS: nowMS + time.Minute.Milliseconds()},
+		Suspension: timeline.Suspension{UntilMS: nowMS + p.interval.Milliseconds()},
 	}}
 	p.gateway.WriteRecords(p.t.Context(), []*events.RecordWrite{w})
 	if w.Err != nil || w.Outcome != timeline.Retrying {
@@ -167,19 +168,28 @@ func TestWakeWaitReplacesThatOfThePreviousSuspension(t *testing.T) {
 	})
 }
 
-func TestWakeWaitsUseAQuarterOfTheMemoryAtMost(t *testing.T) {
+func TestWakeWaitsAreBoundedAndLongOnesLeaveMemoryToShortOnes(t *testing.T) {
 	inFamily(t, 1, func(f *family) {
-		var parents []*parent
-		for range 40 {
-			parents = append(parents, f.newParent())
-			parents[len(parents)-1].suspend([]int{0})
+		suspendMany := func(interval time.Duration) (parents []*parent) {
+			for range 20 {
+				p := f.newParent()
+				p.interval = interval
+				p.suspend([]int{0})
+				parents = append(parents, p)
+			}
+			return parents
 		}
+		long := suspendMany(time.Minute)
+		short := suspendMany(20 * time.Second)
 		time.Sleep(time.Second)
-		if used := f.memory.Used(); used > f.memory.Limit()/4 {
+		if used := f.memory.Used(); used > f.memory.Limit()/5 {
 			t.Errorf("the waits hold %d of %d bytes", used, f.memory.Limit())
 		}
 		f.end(0)
-		parents[39].want(timeline.StatusSnoozed)
+		for _, parents := range [][]*parent{long, short} {
+			parents[0].want(timeline.StatusReady)
+			parents[19].want(timeline.StatusSnoozed)
+		}
 		f.wantNoWaits()
 	})
 }

@@ -226,6 +226,7 @@ var sleepsAllowed = map[string]string{
 	"internal/gateway/etcd/watch_test.go":          "it advances the fake clock of package synctest",
 	"internal/gateway/subscriber/lease_test.go":    "it advances the fake clock of package synctest",
 	"internal/route/events/records_stream_test.go": "it advances the fake clock of package synctest",
+	"internal/route/events/records_wake_test.go":   "it advances the fake clock of package synctest",
 	"internal/route/leases/leases_test.go":         "it advances the fake clock of package synctest",
 	"internal/test/e2e/watch_test.go":              "it sets the length of outages and the rate of writes",
 }
