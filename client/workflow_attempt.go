@@ -57,10 +57,10 @@ func (j workflowJob) Load(summary bool) (*almanacv1.JobRecord, error) {
 	return j.record.Read(j.held, summary)
 }
 
-func (j workflowJob) Store(name string, entry []byte) (taken bool, err error) {
-	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_STEP, Name: name, Value: entry}
-	outcome, err := j.record.Write(j.held, w)
-	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE, err
+func (j workflowJob) Store(name string, entry []byte, knownSignals uint32) (almanacv1.RecordOutcome, error) {
+	return j.record.Write(j.held, &almanacv1.RecordWrite{
+		Action: almanacv1.RecordAction_RECORD_ACTION_STEP, Name: name, Value: entry, KnownSignals: &knownSignals,
+	})
 }
 
 func (j workflowJob) Pause(ctx context.Context, n int) error {

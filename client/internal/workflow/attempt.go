@@ -19,7 +19,7 @@ type Job interface {
 	// Load reads the job's record. A summary lacks the entries and the signals.
 	Load(summary bool) (*almanacv1.JobRecord, error)
 	// Store writes an entry, unless its name is taken.
-	Store(name string, entry []byte) (taken bool, err error)
+	Store(name string, entry []byte, knownSignals uint32) (almanacv1.RecordOutcome, error)
 	// Advanced is called for each new entry, which resets the job's count of failures.
 	Advanced()
 	// Pause waits before the n-th retry of a transaction.
@@ -75,9 +75,12 @@ type Attempt struct {
 	// have first failed in this one, with 0.
 	retrying map[string]uint32
 	// afterCrash means that a worker may have died in the steps that follow the last entry.
-	afterCrash   bool
-	historyBytes int
-	ticks        <-chan time.Time // shared by all steps, so that a quick step needs no timer
+	afterCrash bool
+	// combinesWrites means that the cluster has shown feature level 10, by reporting a write as up
+	// to date.
+	combinesWrites bool
+	historyBytes   int
+	ticks          <-chan time.Time // shared by all steps, so that a quick step needs no timer
 
 	// Any goroutine may use the remaining fields.
 	owner     string                // the ID of the function's goroutine
@@ -270,7 +273,13 @@ func (a *Attempt) advance(calls []*Call) error {
 			return err
 		}
 	}
-	switch c := calls[0]; {
+	c := calls[0]
+	if c.hasEffect() {
+		if err := a.checkCancel(); err != nil {
+			return err
+		}
+	}
+	switch {
 	case c.Kind == history.KindChildren:
 		return a.runChildren(c)
 	case c.Kind == history.KindStep && a.afterCrash:

@@ -27,7 +27,8 @@ type memoryJob struct {
 	finish     *Finish
 	stopping   atomic.Bool
 	abandoned  atomic.Int32
-	summaries  atomic.Int32 // They are not in `requests`, because they run beside writes.
+	oldCluster bool         // It is below feature level 10, and so reports no write as up to date.
+	summaries  atomic.Int32 // They are not in `requests`.
 	requests   []string
 	onStore    func(name string, entry []byte) // runs before a write takes effect
 }
@@ -46,12 +47,18 @@ func (j *memoryJob) Load(summary bool) (*almanacv1.JobRecord, error) {
 	return r, nil
 }
 
-func (j *memoryJob) Store(name string, entry []byte) (taken bool, _ error) {
+func (j *memoryJob) Store(name string, entry []byte, knownSignals uint32) (almanacv1.RecordOutcome, error) {
 	j.requests = append(j.requests, name)
 	if j.onStore != nil {
 		j.onStore(name, entry)
 	}
-	return j.put(name, entry), nil
+	if taken := j.put(name, entry); taken {
+		return almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE, nil
+	}
+	if j.oldCluster || j.cancelling.Load() || len(j.signals) > int(knownSignals) {
+		return almanacv1.RecordOutcome_RECORD_OUTCOME_DONE, nil
+	}
+	return almanacv1.RecordOutcome_RECORD_OUTCOME_UP_TO_DATE, nil
 }
 
 func (j *memoryJob) put(name string, entry []byte) (taken bool) {
@@ -109,21 +116,50 @@ func sequence(n int, f func() string) func(*Attempt) error {
 	}
 }
 
-func TestAttemptWritesOnceAndReadsOneSummaryPerStep(t *testing.T) {
-	j := new(memoryJob)
-	j.want(t, sequence(3, empty), nil, "load #0 #1 #2 #3")
-	j.want(t, sequence(3, nil), nil, "load")
-	if n := j.summaries.Load(); n != 3 {
-		t.Errorf("three steps have read %d summaries", n)
+func TestAttemptNeedsOneRequestPerStep(t *testing.T) {
+	for oldCluster, want := range map[bool]int32{false: 0, true: 4} {
+		j := &memoryJob{oldCluster: oldCluster}
+		j.want(t, sequence(3, empty), nil, "load #0 #1 #2 #3")
+		j.want(t, sequence(3, nil), nil, "load")
+		if n := j.summaries.Load(); n != want {
+			t.Errorf("three steps have read %d summaries, want %d", n, want)
+		}
 	}
 }
 
 func TestAttemptStartsNoStepAfterACancel(t *testing.T) {
+	for _, oldCluster := range []bool{false, true} {
+		j := &memoryJob{oldCluster: oldCluster}
+		j.want(t, sequence(9, func() string {
+			j.cancelling.Store(true)
+			return ""
+		}), ErrCancelled, "load #0 #1 #2")
+	}
+}
+
+func TestAttemptStartsNoStepAfterACancelBetweenSteps(t *testing.T) {
 	j := new(memoryJob)
-	j.want(t, sequence(9, func() string {
+	j.want(t, func(a *Attempt) error {
+		_ = a.Await(step(0, empty))
+		<-time.After(maxCancelCheckAge)
 		j.cancelling.Store(true)
-		return ""
-	}), ErrCancelled, "load #0 #1 #2")
+		next := step(1, empty)
+		return errors.Join(a.Await(next), next.Err())
+	}, ErrCancelled, "load #0 #1 #2")
+}
+
+func TestSuspensionStoresTheNewCallsUnlessTheHistoryIsLarge(t *testing.T) {
+	for length, want := range map[int]string{1: "#2", nearlyFullEntry - 1: ""} {
+		j := new(memoryJob)
+		err := Run(t.Context(), j, 1, func(a *Attempt) error {
+			_ = sequence(length, empty)(a)
+			return a.Await(&Call{Kind: history.KindReceive, Signals: []string{"go"}})
+		})
+		s, ok := errors.AsType[*steps.Suspension](err)
+		if !ok || s.Write.Name != want || int(s.Write.Suspension.Steps) != len(j.entries) {
+			t.Errorf("after %d steps and %d entries, the attempt ends with %#v", length, len(j.entries), err)
+		}
+	}
 }
 
 func TestAttemptStartsNoStepAfterACancelDuringATransaction(t *testing.T) {

@@ -53,6 +53,8 @@ func (c *Call) id() string { return c.began.Call }
 
 func (c *Call) isWait() bool { return c.Kind != history.KindStep && c.Kind != history.KindTransaction }
 
+func (c *Call) hasEffect() bool { return !c.isWait() || c.Kind == history.KindChildren }
+
 // subject names the call's function in an error.
 func (c *Call) subject() string {
 	if c.Kind == history.KindStep {

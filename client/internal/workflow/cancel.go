@@ -18,8 +18,7 @@ type cleanups struct {
 }
 
 func (u *cleanups) noteCall(c *Call) {
-	hasEffect := !c.isWait() || c.Kind == history.KindChildren
-	if u.afterFailure && hasEffect {
+	if u.afterFailure && c.hasEffect() {
 		u.possible = append(u.possible, c)
 	}
 }

@@ -14,6 +14,10 @@ import (
 // between calls.
 const refreshInterval = time.Second
 
+// maxCancelCheckAge is how long the last check for a cancel allows steps to start. It covers the
+// way from one call to the next, but not a function that works or waits in between.
+const maxCancelCheckAge = 10 * time.Millisecond
+
 // maxLatency keeps a read that was retried through an outage from prolonging the next sleep.
 const maxLatency = 2 * time.Second
 
@@ -24,6 +28,7 @@ type recordView struct {
 	signals     []*almanacv1.JobStep
 	signalCount int // as of the last summary, which may count more than `signals` has
 	cancelling  bool
+	checkedAt   time.Time     // when a read or a write last confirmed `cancelling`; zero if that is void
 	readMS      int64         // the time of the read, by the cluster's clock
 	readAt      time.Time     // the time of its response, by this machine's monotonic clock
 	latency     time.Duration // how long the read took
@@ -51,6 +56,7 @@ func (v *recordView) update(r *almanacv1.JobRecord, sent time.Time) {
 // relies on `signals` being complete as of that time.
 func (v *recordView) note(summary *almanacv1.JobRecord) {
 	v.cancelling = summary.Cancelling
+	v.checkedAt = time.Now()
 	v.signalCount = max(int(summary.SignalCount), len(v.signals))
 }
 
@@ -111,9 +117,9 @@ func (a *Attempt) refreshIfStale() error {
 	return a.refresh()
 }
 
-// checkCancel reads whether the job is cancelling.
+// checkCancel reads whether the job is cancelling, unless a response has only just shown that.
 func (a *Attempt) checkCancel() error {
-	if a.record.cancelling {
+	if a.record.cancelling || time.Since(a.record.checkedAt) < maxCancelCheckAge {
 		return nil
 	}
 	summary, err := a.job.Load(true)

@@ -8,7 +8,6 @@ import (
 	"strings"
 	"time"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
@@ -79,25 +78,10 @@ func (a *Attempt) runSteps(calls []*Call) error {
 // storeSteps stores the outcomes of steps. If the function continues after those, it also checks
 // for a cancel, so that one that was acknowledged before the steps ended prevents the next call.
 func (a *Attempt) storeSteps(outcomes ...history.Outcome) error {
-	entry := &history.Entry{Outcomes: outcomes}
-	if len(outcomes) < len(a.replay.open) || a.record.cancelling {
-		return a.store(entry)
-	}
-	var summary *almanacv1.JobRecord
-	read := make(chan error, 1)
-	go func() {
-		var err error
-		summary, err = a.job.Load(true)
-		read <- err
-	}()
-	if err := a.store(entry); err != nil {
+	if err := a.store(&history.Entry{Outcomes: outcomes}); err != nil || len(a.replay.open) > 0 {
 		return err
 	}
-	if err := <-read; err != nil {
-		return a.unlessTimedOut(err)
-	}
-	a.record.note(summary)
-	return nil
+	return a.checkCancel()
 }
 
 // outcomeOf returns the outcome of a run, without its error.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"maps"
 	"slices"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/history"
@@ -67,6 +68,21 @@ func (a *Attempt) storeCalls() error {
 	return nil
 }
 
+// storeCallsWith lets a suspension store the new calls. It stores them itself if the cluster is too
+// old, or if their entry could meet a limit or cause a warning.
+func (a *Attempt) storeCallsWith(suspension *almanacv1.RecordWrite) error {
+	if !a.combinesWrites || len(a.replay.unstored) == 0 {
+		return a.storeCalls()
+	}
+	data, err := a.encode(&history.Entry{Began: a.replay.unstored})
+	if err != nil || nearlyFull(len(a.replay.entries)+1, a.historyBytes+len(data)) {
+		return a.storeCalls()
+	}
+	suspension.Name = a.nextName()
+	suspension.Value = data
+	return nil
+}
+
 // encode completes the next entry, and checks that it may be stored.
 func (a *Attempt) encode(e *history.Entry) ([]byte, error) {
 	// After a step has misused the flow, its result may only reflect the error of that call.
@@ -94,11 +110,11 @@ func (a *Attempt) encode(e *history.Entry) ([]byte, error) {
 }
 
 func (a *Attempt) write(e *history.Entry, data []byte) error {
-	taken, err := a.job.Store(a.nextName(), data)
+	outcome, err := a.job.Store(a.nextName(), data, uint32(a.record.signalCount))
 	if err != nil {
 		return err
 	}
-	if taken {
+	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE {
 		stored, err := a.isStored(data)
 		if err != nil {
 			return err
@@ -107,7 +123,14 @@ func (a *Attempt) write(e *history.Entry, data []byte) error {
 			return ErrYield
 		}
 	}
-	return a.accept(e, len(data))
+	if err := a.accept(e, len(data)); err != nil {
+		return err
+	}
+	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_UP_TO_DATE {
+		a.record.checkedAt = time.Now()
+		a.combinesWrites = true
+	}
+	return nil
 }
 
 // isStored reports whether a write whose response was lost has stored the next entry. It returns
@@ -129,12 +152,13 @@ func (a *Attempt) isStored(data []byte) (bool, error) {
 func (a *Attempt) accept(e *history.Entry, size int) error {
 	a.job.Advanced()
 	a.afterCrash = false
+	a.record.checkedAt = time.Time{} // A cancel may have arrived during the work that the entry stores.
 	a.retrying = maps.Clone(e.Retrying)
 	a.replay.unstored = a.replay.unstored[len(e.Began):]
-	warned := a.nearlyFull()
+	warned := nearlyFull(len(a.replay.entries), a.historyBytes)
 	a.replay.add(e)
 	a.historyBytes += size
-	if a.nearlyFull() && !warned {
+	if nearlyFull(len(a.replay.entries), a.historyBytes) && !warned {
 		a.warnOfSize()
 	}
 	return a.replay.deliver()

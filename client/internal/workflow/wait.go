@@ -1,6 +1,7 @@
 package workflow
 
 import (
+	"cmp"
 	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -45,20 +46,19 @@ func (a *Attempt) findSignal(b *history.Began) (_ history.Outcome, found bool) {
 
 // suspend returns the error that ends an attempt that can only wait. untilMS may be 0.
 func (a *Attempt) suspend(untilMS int64, children ...*almanacv1.AwaitedChildren) error {
-	if err := a.storeCalls(); err != nil {
+	if a.job.Stopping() {
+		return cmp.Or(a.storeCalls(), ErrYield)
+	}
+	write := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND}
+	if err := a.storeCallsWith(write); err != nil {
 		return err
 	}
-	if a.job.Stopping() {
-		return ErrYield
+	write.Suspension = &almanacv1.WorkflowSuspension{
+		Steps:      a.stepCount(),
+		Signals:    uint32(len(a.record.signals)),
+		Cancelling: a.record.cancelling,
+		UntilMs:    untilMS,
+		Children:   children,
 	}
-	return &steps.Suspension{Write: &almanacv1.RecordWrite{
-		Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND,
-		Suspension: &almanacv1.WorkflowSuspension{
-			Steps:      a.stepCount(),
-			Signals:    uint32(len(a.record.signals)),
-			Cancelling: a.record.cancelling,
-			UntilMs:    untilMS,
-			Children:   children,
-		},
-	}}
+	return &steps.Suspension{Write: write}
 }

@@ -20,9 +20,7 @@ const (
 	watchInterval = 5 * time.Second
 )
 
-func (a *Attempt) nearlyFull() bool {
-	return len(a.replay.entries) > nearlyFullEntry || a.historyBytes >= nearlyFullBytes
-}
+func nearlyFull(entries, size int) bool { return entries > nearlyFullEntry || size >= nearlyFullBytes }
 
 func (a *Attempt) warnOfSize() {
 	a.job.Warn(fmt.Sprintf("nears the limit of its history, with %d of %d entries and %d of 4096 KiB; "+
