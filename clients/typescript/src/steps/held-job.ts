@@ -7,6 +7,7 @@ export interface RecordChange {
   readonly action: RecordAction;
   readonly name?: string;
   readonly value?: Uint8Array | undefined;
+  readonly knownSignals?: number;
   readonly suspension?: {
     steps: number;
     signals: number;

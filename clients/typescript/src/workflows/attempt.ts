@@ -112,7 +112,10 @@ export class WorkflowAttempt {
   }
 
   async #advance(): Promise<void> {
-    for (let action = this.#act(); action; action = this.#act()) {
+    for (;;) {
+      if (this.#hasCallsToStart) await this.#writer.view.checkCancel();
+      const action = this.#act();
+      if (!action) return;
       await action;
       if (this.#untilRead() <= 0) await this.#read();
     }
@@ -131,6 +134,11 @@ export class WorkflowAttempt {
   /** An attempt that is no longer active only stores the outcomes of its running steps. */
   get #active(): boolean {
     return !this.#execution.end && !this.#writer.job.signal.aborted;
+  }
+
+  /** No call starts before the first entry is stored. */
+  get #hasCallsToStart(): boolean {
+    return this.#active && !this.#writer.empty && this.#unstarted().length > 0;
   }
 
   get #cancelPending(): boolean {
@@ -211,14 +219,18 @@ export class WorkflowAttempt {
   #awaitChange(): Promise<void> | undefined {
     const execution = this.#execution;
     const functionBusy = this.#active && execution.open.size === 0;
-    if (functionBusy) return awaitFunction(this.#writer, this.#host.onError).then(() => execution.settle());
+    if (functionBusy) {
+      this.#writer.view.voidCancelCheck(); // However briefly it waits, it may be cancelling its own job.
+      return awaitFunction(this.#writer, this.#host.onError).then(() => execution.settle());
+    }
     if (this.#steps.running === 0) return undefined;
     return settlesWithin(execution.nextChange(), this.#untilRead()).then(() => execution.settle());
   }
 
   #catchUp(): Promise<void> | undefined {
-    const needed = !this.#execution.end && this.#writer.behind;
-    return needed && !isInterrupted(this.#writer.job) ? this.#writer.append({}) : undefined;
+    if (this.#execution.end || !this.#writer.behind || isInterrupted(this.#writer.job)) return undefined;
+    const willSuspend = this.#active && this.#postponed().length === 0 && !this.#host.stopping.aborted;
+    return willSuspend && this.#writer.draftForSuspension() ? undefined : this.#writer.append({});
   }
 
   /**
@@ -290,8 +302,10 @@ export class WorkflowAttempt {
     const untilMs = until === Infinity ? 0n : BigInt(until);
     const children = this.#children.awaited();
     const suspension = { steps, signals: view.signals.length, cancelling: view.cancelling, untilMs, children };
-    void storeLateCalls(this.#writer, this.#host.onError);
-    return { error: new Suspension("the workflow is suspended"), record: { action: RecordAction.SUSPEND, suspension } };
+    const draft = this.#writer.draftForSuspension();
+    void storeLateCalls(this.#writer, draft, this.#host.onError);
+    const record = { action: RecordAction.SUSPEND, suspension, name: draft?.name ?? "", value: draft?.value };
+    return { error: new Suspension("the workflow is suspended"), record };
   }
 
   #succeed(value: unknown): Verdict | Promise<Verdict> {

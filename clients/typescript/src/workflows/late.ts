@@ -4,7 +4,7 @@ import { AlmanacError, hasReason } from "../core/errors.js";
 import { Snooze } from "../core/verdicts.js";
 import type { Run } from "../worker/runners.js";
 import type { Execution } from "./execution.js";
-import type { HistoryWriter } from "./writer.js";
+import type { Draft, HistoryWriter } from "./writer.js";
 
 /** How long a function may await something outside a step before the worker suspects a fault. */
 const lateCallTimeout = 5000;
@@ -46,10 +46,16 @@ export async function awaitFunction(
  *
  * Usually nothing happens, and the garbage collector frees the function together with this watch.
  */
-export async function storeLateCalls(writer: HistoryWriter, onError: (error: unknown) => void): Promise<void> {
+export async function storeLateCalls(
+  writer: HistoryWriter,
+  suspensionEntry: Draft | undefined,
+  onError: (error: unknown) => void,
+): Promise<void> {
   const { execution } = writer;
   await execution.nextChange();
   try {
+    // The suspension may not have arrived yet, and a history must have no gap.
+    if (suspensionEntry) await writer.write(suspensionEntry);
     // Only a delivery can make the job dead, so the next replay must run into the same misuse.
     await execution.settle().catch(() => {});
     if (execution.failed) await writer.markEnded();

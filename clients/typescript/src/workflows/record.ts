@@ -3,6 +3,12 @@ import type { JobRecord, JobStep } from "../gen/almanac/v1/records_pb.js";
 import type { HeldJob } from "../steps/held-job.js";
 import { decodeHistory, type Entry } from "./history.js";
 
+/**
+ * How long the last check for a cancel allows steps to start. It covers the way from one call to the
+ * next, but not code that blocks in between.
+ */
+const maxCancelCheckAge = 10;
+
 /** The signals, the cancel and the cluster's time, as of an attempt's last read of its record. */
 export class RecordView {
   readonly #job: HeldJob;
@@ -10,6 +16,8 @@ export class RecordView {
   /** When the last read began and ended, on the monotonic clock. */
   #sentAt: number;
   #receivedAt = now();
+  /** When a read or a write last confirmed `cancelling`. */
+  #checkedAt = now();
   #signalCount = 0;
   /** The record's steps at the attempt's start. */
   readonly steps: readonly JobStep[];
@@ -66,13 +74,27 @@ export class RecordView {
     return this.time + Math.ceil(now() - this.#sentAt);
   }
 
-  /** Unlike `refresh`, this leaves the signals and their time alone, and so needs only one request. */
+  /** Notes that a write has found neither a cancel nor further signals. */
+  confirm(): void {
+    this.#checkedAt = now();
+  }
+
+  /** Makes the next `checkCancel` read, because a cancel may have arrived since the last one. */
+  voidCancelCheck(): void {
+    this.#checkedAt = -Infinity;
+  }
+
+  /**
+   * Reads whether the job is cancelling, unless a response has only just shown that. Unlike `refresh`,
+   * this leaves the signals and their time alone, and so needs only one request.
+   */
   async checkCancel(): Promise<void> {
-    if (this.cancelling || this.#job.signal.aborted) return;
+    if (this.cancelling || now() - this.#checkedAt < maxCancelCheckAge || this.#job.signal.aborted) return;
     try {
       const { cancelling, signalCount } = await this.#job.load({ summary: true });
       this.#record.cancelling = cancelling;
       this.#signalCount = signalCount;
+      this.#checkedAt = now();
     } catch (error) {
       if (!this.#job.signal.aborted) throw error; // After the time limit, a step's outcome must still count.
     }
@@ -85,5 +107,6 @@ export class RecordView {
     this.#record = summary.signalCount > signals.length ? await this.#job.load() : { ...summary, signals };
     this.#sentAt = sentAt;
     this.#receivedAt = now();
+    this.#checkedAt = this.#receivedAt;
   }
 }

@@ -18,7 +18,8 @@ const fieldOverhead = 32;
 const largeEntries = 800;
 const largeBytes = 3 * 1024 * 1024;
 
-interface Draft {
+/** An entry that is encoded, but not stored yet. */
+export interface Draft {
   readonly entry: Entry;
   readonly name: string;
   readonly value: Uint8Array;
@@ -40,6 +41,8 @@ export class HistoryWriter {
   #length: number;
   #bytes: number;
   #last: Entry | undefined;
+  /** Whether the cluster has shown feature level 10, by reporting a write as up to date. */
+  #combinesWrites = false;
 
   constructor(
     readonly job: HeldJob,
@@ -89,21 +92,34 @@ export class HistoryWriter {
 
   async append(fields: Entry): Promise<void> {
     const draft = await this.#prepare(fields);
-    await Promise.all([this.#write(draft), this.#checkCancelAfter(draft.entry)]);
+    await this.write(draft);
+    await this.#checkCancelAfter(draft.entry);
     await this.execution.apply(draft.entry, this.view.signals);
+  }
+
+  /**
+   * Returns the entry with which a suspension can store the new calls. There is none if the cluster is
+   * too old, or if that entry could meet a limit or cause a warning.
+   */
+  draftForSuspension(): Draft | undefined {
+    const { unstored } = this.execution;
+    if (!this.#combinesWrites || unstored.length === 0) return undefined;
+    const draft = this.#draft({}, [...unstored]);
+    const bytes = draft.value.length;
+    return bytes > maxValueBytes || isLarge(this.#length + 1, this.#bytes + bytes) ? undefined : draft;
   }
 
   /** Stores `ended` for an execution that has failed, which `append` would refuse. */
   async markEnded(): Promise<void> {
     this.checkNotFull();
-    await this.#write(this.#draft({ ended: true }, []));
+    await this.write(this.#draft({ ended: true }, []));
   }
 
   /** Lets a retry of the dead job run these steps again, and resets the counts of all failures. */
   async forget(calls: string[]): Promise<void> {
     const { retrying = {}, ended } = this.#last ?? {};
     const affectsRetry = Object.keys(retrying).length > 0 || ended;
-    if (calls.length > 0 || affectsRetry) await this.#write(this.#draft({ forget: calls }, []));
+    if (calls.length > 0 || affectsRetry) await this.write(this.#draft({ forget: calls }, []));
   }
 
   /** Appends the entry that a transaction's function returns, atomically. It returns a failure. */
@@ -145,7 +161,7 @@ export class HistoryWriter {
       const draft = this.#draft(fields, [...unstored]);
       if (draft.value.length <= maxValueBytes) return draft;
       if (unstored.length === 0) throw this.#giveUp(tooLarge(draft));
-      await this.#write(this.#draft({}, unstored.slice(0, countFitting(unstored, this.room()))));
+      await this.write(this.#draft({}, unstored.slice(0, countFitting(unstored, this.room()))));
     }
   }
 
@@ -155,12 +171,18 @@ export class HistoryWriter {
     return { entry, name: entryName(this.#length), value: encodeEntry(entry) };
   }
 
-  async #write(draft: Draft): Promise<void> {
+  /** Stores an entry, without showing it to the function. */
+  async write(draft: Draft): Promise<void> {
     const { name, value } = draft;
-    const outcome = await this.job.write({ action: RecordAction.STEP, name, value }).catch((error) => {
+    const change = { action: RecordAction.STEP, name, value, knownSignals: this.view.signalCount };
+    const outcome = await this.job.write(change).catch((error) => {
       throw underlyingReason(error) === "too_large" ? this.#giveUp(historyFull(error.message)) : error;
     });
-    this.#accept([draft], outcome === RecordOutcome.DONE ? value : await this.#loadNext());
+    const upToDate = outcome === RecordOutcome.UP_TO_DATE;
+    this.#accept([draft], upToDate || outcome === RecordOutcome.DONE ? value : await this.#loadNext());
+    if (!upToDate) return;
+    this.view.confirm();
+    this.#combinesWrites = true;
   }
 
   async #loadNext(): Promise<Uint8Array | undefined> {
@@ -172,10 +194,11 @@ export class HistoryWriter {
   #accept(drafts: Draft[], stored: Uint8Array | undefined): Entry {
     const own = drafts.find(({ value }) => stored && Buffer.compare(value, stored) === 0);
     if (!own) throw this.execution.fail(new Snooze(0));
-    const wasLarge = this.#large;
+    this.view.voidCancelCheck(); // A cancel may have arrived during the work that the entry stores.
+    const wasLarge = isLarge(this.#length, this.#bytes);
     this.#length++;
     this.#bytes += own.value.length;
-    if (this.#large && !wasLarge) this.#warn(historyLarge(this.#length, this.#bytes));
+    if (isLarge(this.#length, this.#bytes) && !wasLarge) this.#warn(historyLarge(this.#length, this.#bytes));
     this.#last = own.entry;
     Object.assign(this.notBefore, own.entry.notBefore);
     this.job.failures = 0;
@@ -183,13 +206,13 @@ export class HistoryWriter {
     return own.entry;
   }
 
-  get #large(): boolean {
-    return this.#length > largeEntries || this.#bytes > largeBytes;
-  }
-
   #giveUp(cause: unknown): Error {
     return this.execution.fail(fatal(cause));
   }
+}
+
+function isLarge(entries: number, bytes: number): boolean {
+  return entries > largeEntries || bytes > largeBytes;
 }
 
 function tooLarge({ entry, name, value }: Draft): AlmanacError {
