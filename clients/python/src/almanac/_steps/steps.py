@@ -124,6 +124,10 @@ class Attempt:
         """Write a step, and return the value that has won."""
         if await self.write(api.RECORD_ACTION_STEP, name=name, value=value) == api.RECORD_OUTCOME_DONE:
             return value
+        return await self.load_step(name)
+
+    async def load_step(self, name: str) -> bytes:
+        """Return the value of a step whose name a write has found taken."""
         await self.load()
         step = self.steps.get(name)
         if not step:  # A reset of the group has cleared the record.

@@ -134,26 +134,24 @@ class Attempt:
         if self._waits_go_first and not self._cancel_is_pending() and await self._store_first_wait():
             return
         self._waits_go_first = False
+        next_commit = self._next_commit()
+        if next_commit or self._startable_steps(concurrency):
+            await self.record.check_cancel()
+            self.job.raise_if_lost()
         if self._may_start():
-            self._start_steps(run, concurrency)
+            for call in self._startable_steps(concurrency):
+                self.steps.start(call, run)
         if self.steps.finished:
-            await self._store_finished_steps()
+            await self.steps.store_finished()
+            await self.record.check_cancel()  # A cancel that came during these steps prevents the next call.
             return
-        if self._may_start() and await self._commit_next(run):
+        if next_commit and self._may_start():
+            await self._commit(next_commit, run)
             return
         if self._must_cancel():
             await self._cancel()
         elif self._cancel_is_pending() or not await self._store_first_wait():
             await self._wait_or_leave()
-
-    async def _store_finished_steps(self) -> None:
-        """Also notice a cancel that came during these steps, so that it prevents the next ones."""
-        check = asyncio.create_task(self.record.check_cancel())
-        try:
-            await self.steps.store_finished()
-            await check
-        finally:
-            check.cancel()
 
     def _may_start(self) -> bool:
         return not self._must_cancel() and not self.job._is_stopping()
@@ -175,28 +173,29 @@ class Attempt:
             return False
         return all(call.cancellable for call in self.replay.open.values())
 
-    def _start_steps(self, run: Runner, concurrency: float) -> None:
-        for call in self.steps.unstarted():
-            # A finished step keeps its place until it is stored, which checks for a cancel.
-            if not call.is_transaction and len(self.steps.running) + len(self.steps.finished) < concurrency:
-                self.steps.start(call, run)
+    def _startable_steps(self, concurrency: float) -> list[StepCall]:
+        # A finished step keeps its place until it is stored, which checks for a cancel.
+        free = concurrency - len(self.steps.running) - len(self.steps.finished)
+        steps = (call for call in self.steps.unstarted() if not call.is_transaction)
+        return [call for i, call in enumerate(steps) if i < free]
 
-    async def _commit_next(self, run: Runner) -> bool:
-        """Advance the first call that commits its own entry, and report whether there is one."""
+    def _next_commit(self) -> StepCall | ChildrenCall | None:
+        """Return the first unstarted call that commits its own entry."""
         unstarted = {*self.steps.unstarted(), *self._children.open_calls(published=False)}
         for call in self.replay.open.values():
             if call not in unstarted:
                 continue
-            if isinstance(call, ChildrenCall):
-                await self._children.publish(call)
-                return True
-            if isinstance(call, StepCall) and call.is_transaction:
-                # Finished waits go first, or a loop of transactions would starve them.
-                if self._cancel_is_pending() or not await self._store_first_wait():
-                    await self.steps.commit(call, run)
-                    await self.record.check_cancel()
-                return True
-        return False
+            if isinstance(call, ChildrenCall) or (isinstance(call, StepCall) and call.is_transaction):
+                return call
+        return None
+
+    async def _commit(self, call: StepCall | ChildrenCall, run: Runner) -> None:
+        if isinstance(call, ChildrenCall):
+            await self._children.publish(call)
+        # Finished waits go first, or a loop of transactions would starve them.
+        elif self._cancel_is_pending() or not await self._store_first_wait():
+            await self.steps.commit(call, run)
+            await self.record.check_cancel()
 
     async def _cancel(self) -> None:
         if self.steps.running:
@@ -206,8 +205,7 @@ class Attempt:
         for call in calls:
             await self._children.cancel(call)
         if checks := [call.next_check for call in calls if not self._children.finished(call)]:
-            await self.record.store_calls()
-            self.record.suspend(min(*checks, self.record.now_ms + _MAX_CANCEL_CHECK_MS), self._children.awaited())
+            await self.record.suspend(min(*checks, self.record.now_ms + _MAX_CANCEL_CHECK_MS), self._children.awaited())
         await self.record.store_outcomes([Outcome(cancel=True, end=self.record.now_ms)])
 
     async def _store_first_wait(self) -> bool:
@@ -253,16 +251,17 @@ class Attempt:
 
     async def _leave(self) -> None:
         """End the attempt, unless a new cancel would then have to wait for a backoff."""
-        await self.record.store_calls()
         reason = self.steps.reason_to_retry()
         if reason is not None:
+            await self.record.store_calls()
             await self.record.refresh()
             if self._must_cancel():
                 return
             await self._postpone(reason)
         if self.job._is_stopping():
+            await self.record.store_calls()
             self.replay.halt(Snooze(0))
-        self.record.suspend(min(self._wake_times(), default=0), self._children.awaited())
+        await self.record.suspend(min(self._wake_times(), default=0), self._children.awaited())
 
     async def _postpone(self, reason: Exception) -> NoReturn:
         """A snooze ends at the first timer. A backoff does not, or timers would use up attempts."""

@@ -1,6 +1,7 @@
 """Reads a workflow's record, and appends entries to its history."""
 
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -22,6 +23,9 @@ logger = logging.getLogger("almanac")
 
 _UNSUPPORTED_DELAY = 60
 _MAX_CALLS_IN_COMMIT = 16
+# How long the last check for a cancel allows steps to start. It covers the way from one call to the
+# next, but not code that blocks in between.
+_MAX_CANCEL_CHECK_AGE = 0.01
 _WARNING_ENTRIES = 800
 _WARNING_BYTES = 3 * 1024 * 1024
 
@@ -57,6 +61,8 @@ class Record:
         """The stored ends of the snoozes of steps."""
         self._replay = replay
         self._read_at = 0.0
+        self._checked_at = -math.inf  # when a read or a write last confirmed `cancelling`
+        self._combines_writes = False  # A write that is up to date has shown feature level 10.
         self._bytes = 0
         self._other_steps = 0  # the steps of the record that are not entries
         self._last_entry = Entry()
@@ -92,13 +98,17 @@ class Record:
             self._note_read(summary, sent)
 
     async def check_cancel(self) -> None:
-        """Unlike `refresh`, this leaves the signals and their time alone, so it is one request."""
-        if self.cancelling:
+        """Read whether the job is cancelling, unless a response has only just shown that.
+
+        Unlike `refresh`, this leaves the signals and their time alone, so it is one request.
+        """
+        if self.cancelling or time.monotonic() - self._checked_at < _MAX_CANCEL_CHECK_AGE:
             return
         with suppress(JobLost):  # After the job's time limit, the step's outcome must still count.
             summary = await self.io.persist(partial(self.job._lease.load, summary=True))
             self.cancelling = summary.cancelling
             self.signal_count = summary.signal_count
+            self._checked_at = time.monotonic()
 
     def check_room(self) -> None:
         if self.length >= history.MAX_ENTRIES - 1:  # The last entry is reserved for `forget`.
@@ -147,8 +157,16 @@ class Record:
         if "forget" not in entry:
             self.check_room()
         encoded = self._encode(entry)
-        store = self._store_after_timeout if self.job._timeout_error else self.io.store
-        self._accept(await store(history.name_of(self.length), encoded), [encoded])
+        name = history.name_of(self.length)
+        if self.job._timeout_error:
+            self._accept(await self._store_after_timeout(name, encoded), [encoded])
+            return
+        outcome = await self.io.write(api.RECORD_ACTION_STEP, name=name, value=encoded, known_signals=self.signal_count)
+        stored = await self.io.load_step(name) if outcome == api.RECORD_OUTCOME_DUPLICATE else encoded
+        self._accept(stored, [encoded])
+        if outcome == api.RECORD_OUTCOME_UP_TO_DATE:
+            self._checked_at = time.monotonic()
+            self._combines_writes = True
 
     async def commit(self, body: Callable[[AsyncTransaction], Awaitable[Entry]]) -> None:
         """Run a transaction, and commit the entry that its body returns with it."""
@@ -163,15 +181,20 @@ class Record:
 
         self._accept(await self.job._commit(self.io, history.name_of(self.length), run), written)
 
-    def suspend(self, until_ms: int, children: list[api.AwaitedChildren]) -> NoReturn:
+    async def suspend(self, until_ms: int, children: list[api.AwaitedChildren]) -> NoReturn:
+        """End the attempt, and store the calls that the history lacks."""
+        entry = self._entry_for_suspension()
+        if entry is None:
+            await self.store_calls()
         seen = api.WorkflowSuspension(
-            steps=self.length,
+            steps=self.length + self._other_steps,
             signals=len(self.signals),
             cancelling=self.cancelling,
             until_ms=until_ms,
             children=children,
         )
-        self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen))
+        name = history.name_of(self.length) if entry else ""
+        self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen, name=name, value=entry))
 
     def start_next_run(self, next_run: NextRun) -> NoReturn:
         seen = api.WorkflowRestart(steps=self.length + self._other_steps, signals=next_run.signals)
@@ -198,6 +221,16 @@ class Record:
             self.io.lose()
         return value
 
+    def _entry_for_suspension(self) -> bytes | None:
+        """There is none in an old cluster, or if it could meet a limit or cause a warning."""
+        if not self._combines_writes or not self._replay.began:
+            return None
+        try:
+            encoded = self._encode(self.new_entry())
+        except GiveUp:  # The calls need several entries.
+            return None
+        return None if _is_long(self.length + 1, self._bytes + len(encoded)) else encoded
+
     def _has_unlisted_failures(self) -> bool:
         return not self.new_entry()["retrying"].keys() <= self._last_entry.get("retrying", {}).keys()
 
@@ -210,6 +243,7 @@ class Record:
 
     def _note_read(self, record: api.JobRecord, sent: float) -> None:
         self.cancelling = record.cancelling
+        self._checked_at = time.monotonic()
         self.read_ms = record.now_ms
         self._read_at = sent
         self.read_end_ms = self.now_ms
@@ -219,9 +253,10 @@ class Record:
             logger.warning("%r is replayed, because another worker has continued its history", self.job)
             raise Snooze(0)
         self.job.failures = 0
-        was_long = self._is_long()
+        self._checked_at = -math.inf  # A cancel may have arrived during the work that the entry stores.
+        was_long = _is_long(self.length, self._bytes)
         self._add(records.decode(stored), len(stored))
-        if self._is_long() and not was_long:
+        if _is_long(self.length, self._bytes) and not was_long:
             logger.warning(
                 "%r nears the limits of its history, with %d of 1,000 entries and %.1f of 4 MiB; "
                 "let a long loop return flow.restart(...)",
@@ -229,9 +264,6 @@ class Record:
                 self.length,
                 self._bytes / 2**20,
             )
-
-    def _is_long(self) -> bool:
-        return self.length > _WARNING_ENTRIES or self._bytes > _WARNING_BYTES
 
     def _add(self, entry: Entry, size: int) -> None:
         self.length += 1
@@ -264,3 +296,7 @@ class Record:
             what = f'the outcome of "{outcomes[0].get("call")}"' if outcomes else "an entry of the history"
             raise GiveUp(f"{what} has {len(encoded)} bytes, but the limit is {records.MAX_VALUE_BYTES}")
         return encoded
+
+
+def _is_long(entries: int, size: int) -> bool:
+    return entries > _WARNING_ENTRIES or size > _WARNING_BYTES
