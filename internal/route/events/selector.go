@@ -70,6 +70,11 @@ func (s *Selector) matches(j *Job) bool {
 	return s.has(j.State) && filter.SelectsDue(&j.Event) && s.matchesFailureTime(j.FailedMS) && s.matchesError(j.Error)
 }
 
+// rulesOut reports whether the selected ordering key belongs to another partition (E4).
+func (s *Selector) rulesOut(p base.Partition, partitions uint32) bool {
+	return len(s.Event.OrderingKey) > 0 && hashed(s.Event.OrderingKey, partitions) != p
+}
+
 func (s *Selector) boundsFailureTime() bool { return s.FailedAfterMS != 0 || s.FailedBeforeMS != 0 }
 
 func (s *Selector) filtersFailures() bool {
