@@ -14,6 +14,7 @@ SOURCES = {
 HEADING = "\n### Upgrading from 0.5.0\n"
 CHANGELOGS = {
     "both are named": (HEADING + "`Job.sleep`\n`quote`", []),
+    "in subsections": (HEADING + "\n#### 1. A step\n`Job.sleep`\n##### Python\n`quote`", []),
     "a change is missing": (HEADING + "`Job.sleep`", ["quote"]),
     "no class": (HEADING + "`sleep`, `Other.sleep`, `quote`", ["Job.sleep"]),
     "no backticks": (HEADING + "`quote` Job.sleep `other`", ["Job.sleep"]),

@@ -34,8 +34,9 @@ def name_of(breakage: griffe.Breakage) -> str:
 
 
 def named_breaks(changelog: str, heading: str) -> set[str]:
-    """Return the names in backticks between a heading and the next one."""
-    section = changelog.partition(f"\n### {heading}\n")[2].partition("\n#")[0]
+    """Return the names in backticks in a section, including its subsections."""
+    rest = changelog.partition(f"\n### {heading}\n")[2]
+    section = re.split(r"^#{1,3} ", rest, flags=re.MULTILINE)[0]
     return set(re.findall(r"`([^`\n]+)`", section))
 
 

@@ -17,9 +17,9 @@ const named = namesInSection(readFileSync(changelog, "utf8"));
 /** Arguments for the generic types whose parameters have no defaults. */
 const typeArguments = { Stored: "<{ at: Date }>", TaskHandler: "<[], void>" };
 
-/** Returns the texts that stand in backticks in the section for the release. */
+/** Returns the texts in backticks in the section for the release, including its subsections. */
 function namesInSection(text) {
-  const sections = text.split(/^#+ /m);
+  const sections = text.split(/^#{1,3} /m);
   const section = sections.find((candidate) => candidate.startsWith(`${heading}\n`)) ?? "";
   return new Set(section.match(/`[^`\n]+`/g)?.map((span) => span.slice(1, -1)));
 }

@@ -46,7 +46,7 @@ function check(api, changelog) {
   return status;
 }
 
-const section = (text) => `### Upgrading from 1.2.0\n\n${text}\n`;
+const section = (text) => `### Upgrading from 1.2.0\n\n#### 1. A step\n\n${text}\n`;
 
 for (const [change, api, name] of [
   ["a removed method", withoutJobSleep, "job.sleep"],

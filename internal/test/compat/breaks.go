@@ -37,7 +37,8 @@ func ReadNamedBreaks(path string) (NamedBreaks, error) {
 	named := NamedBreaks{}
 	inSection := false
 	for line := range strings.Lines(string(changelog)) {
-		if strings.HasPrefix(line, "#") {
+		isSubsection := strings.HasPrefix(line, "####")
+		if strings.HasPrefix(line, "#") && !isSubsection {
 			inSection = strings.TrimSpace(line) == "### "+UpgradeSection()
 		}
 		if !inSection {

@@ -12,7 +12,7 @@ import (
 func namedIn(t *testing.T, inside, outside string) NamedBreaks {
 	t.Helper()
 	changelog := "### Features\n\n`" + outside + "`\n\n" +
-		"### " + UpgradeSection() + "\n\n| use `" + inside + "` | Replace " + outside + ". |\n\n" +
+		"### " + UpgradeSection() + "\n\n#### 1. A step\n\n| use `" + inside + "` | Replace " + outside + ". |\n\n" +
 		"### Upgrading from 0.1.0\n\n`" + outside + "`\n"
 	path := filepath.Join(t.TempDir(), "CHANGELOG.md")
 	err := os.WriteFile(path, []byte(changelog), 0o600)
