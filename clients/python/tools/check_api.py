@@ -18,9 +18,16 @@ def is_internal(breakage: griffe.Breakage) -> bool:
     # This constructor takes the private Session, so only `start_worker` can call it.
     if breakage.obj.path.endswith(".AsyncWorker.__init__"):
         return True
+    # In 0.5.0, an adapter created this method, which Griffe therefore saw as an attribute.
+    if breakage.kind == griffe.BreakageKind.OBJECT_CHANGED_KIND:
+        return name_of(breakage) == "Transaction.scan"
+    if breakage.kind != griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE:
+        return False
+    # The adapter of blocking iterators has lost this private argument.
+    if str(breakage.old_value).replace(", step=32", "") == str(breakage.new_value):
+        return True
     # Griffe compares the source of assignments in `__init__`, which a writable property replaces.
-    changed_value = breakage.kind == griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
-    return changed_value and breakage.obj.labels in ({"instance-attribute"}, {"property", "writable"})
+    return breakage.obj.labels in ({"instance-attribute"}, {"property", "writable"})
 
 
 def name_of(breakage: griffe.Breakage) -> str:
