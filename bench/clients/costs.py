@@ -43,7 +43,7 @@ PATHS = [
     ("counting {size:,} ready jobs", "count", 60_000, ("typescript", "bullmq")),
     ("describing a group with {size:,} ready jobs", "describe", 60_000, ("typescript",)),
     ("one enqueue", "enqueue", 2000, ("blocking", "celery")),
-    ("a step", "step", 900, OUR_CLIENTS),
+    ("a step", "step", 750, OUR_CLIENTS),
     ("a step and a sleep", "sleep", 100, OUR_CLIENTS),
     ("a job of a retry of {size:,} dead ones", "retry", 10_000, ("typescript", "bullmq")),
 ]
