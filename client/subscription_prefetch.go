@@ -21,6 +21,7 @@ type prefetcher struct {
 	giveBack func(*Event)
 	limit    int           // SubscribeOptions.Prefetch
 	arrived  chan struct{} // signalled when the inbox has events
+	onUnpark func()        // nil unless the subscription is parked
 
 	started   bool // the application has called Next, so the server may deliver
 	draining  bool // the application takes no further events
@@ -94,6 +95,7 @@ func (p *prefetcher) afterDeliveries() {
 // are flow control credits to return to the server. The caller must hold p.mu.
 func (p *prefetcher) signal() {
 	if len(p.inbox.queue) > 0 {
+		p.unpark()
 		select {
 		case p.arrived <- struct{}{}:
 		default:
@@ -185,6 +187,7 @@ func (p *prefetcher) setLimited(limited bool) {
 	d := &p.inbox.demand
 	if d.limited != limited {
 		d.limited = limited
+		p.unpark()
 		p.session.Wake()
 	}
 	if p.surplusLimit() > 0 && !d.watching {
@@ -249,6 +252,28 @@ func (p *prefetcher) ask(n int) (rested bool) {
 	return rested
 }
 
+// park follows ask, and reports whether slots may skip the subscription until it calls onUnpark.
+// They may if asking again would neither yield an event nor change the demand.
+func (p *prefetcher) park(onUnpark func()) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	d := &p.inbox.demand
+	demandVaries := d.limited && d.slots >= 2 // with the number of free slots; see eventSource.ask
+	if demandVaries || p.pool == resting || len(p.inbox.queue) > 0 {
+		return false
+	}
+	p.onUnpark = onUnpark
+	return true
+}
+
+// unpark makes slots ask the subscription again. The caller must hold p.mu.
+func (p *prefetcher) unpark() {
+	if p.onUnpark != nil {
+		p.onUnpark()
+		p.onUnpark = nil
+	}
+}
+
 func (p *prefetcher) isLimited() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -265,7 +290,10 @@ func (p *prefetcher) stopAsking() {
 	d.waiting = 0
 	d.wanted = 0
 	d.handling = 0
-	p.session.Wake()
+	if d.limited { // Other groups are not told the demand.
+		p.unpark()
+		p.session.Wake()
+	}
 }
 
 // restIfPooled stops the prefetching of a pooled subscription. The caller must hold p.mu.

@@ -1,7 +1,9 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -13,6 +15,9 @@ import (
 // In a limited group, a returned event has wasted a part of the rate. The worker therefore asks
 // such a group for an event only when a slot is free, and withdraws that demand once all slots are
 // busy.
+//
+// A slot that finds a queue idle parks it. Later slots skip that queue until its subscription has
+// news, so the cost of a job does not grow with the number of idle queues.
 
 const (
 	// pooledSurplusTimeout is surplusTimeout for such a worker.
@@ -31,13 +36,18 @@ func priorityPrefetch(concurrency int) int { return 2*concurrency + 8 }
 
 // eventSource yields the events of a worker's subscriptions, by their priority or their weights.
 type eventSource struct {
-	subs    []*Subscription
-	arrived chan struct{} // shared by all subscriptions
+	subs     []*Subscription
+	arrived  chan struct{}     // shared by all subscriptions
+	unparked chan *sourceQueue // queues that must become active again; has room for all
 
 	// turn is the lock of the slot that takes the next event. A mutex would stop simulated time.
 	turn   chan struct{}
-	queues []*sourceQueue // in the order in which that slot asks them
+	queues []*sourceQueue // including the parked ones
+	active []*sourceQueue // those that are not parked, in the order in which that slot asks them
 	asking bool           // a timer will call withdrawDemand
+
+	virtualNow float64 // see charge
+	sequence   int     // the highest sourceQueue.sequence
 
 	free atomic.Int32 // number of slots that wait for an event
 }
@@ -47,7 +57,13 @@ type sourceQueue struct {
 	*Subscription
 	refillBy            time.Time
 	stride, virtualTime float64 // 0 without weights; see eventSource.charge
+	sequence            int     // orders queues of equal virtual times
 	patience            patience
+}
+
+// compare defines the order in which a slot asks the queues.
+func (q *sourceQueue) compare(other *sourceQueue) int {
+	return cmp.Or(cmp.Compare(q.virtualTime, other.virtualTime), cmp.Compare(q.sequence, other.sequence))
 }
 
 // newEventSource takes one share for each subscription, or nil for a strict order.
@@ -58,7 +74,8 @@ func newEventSource(subs []*Subscription, shares []float64, concurrency int) *ev
 	}
 	for i, s := range subs {
 		slots := 0.0
-		q := &sourceQueue{Subscription: s}
+		p.sequence++
+		q := &sourceQueue{Subscription: s, sequence: p.sequence}
 		if shares != nil {
 			q.stride = strideOf(shares[i])
 			slots = shares[i] * float64(concurrency)
@@ -66,6 +83,8 @@ func newEventSource(subs []*Subscription, shares []float64, concurrency int) *ev
 		s.prefetch.joinPool(p.arrived, slots)
 		p.queues = append(p.queues, q)
 	}
+	p.active = slices.Clone(p.queues)
+	p.unparked = make(chan *sourceQueue, len(subs))
 	return p
 }
 
@@ -83,10 +102,14 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 		time.AfterFunc(refillDelay, p.withdrawDemand)
 	}
 	for ctx.Err() == nil {
+		for len(p.unparked) > 0 {
+			p.activate(<-p.unparked)
+		}
 		var refilled <-chan time.Time
-		for rank, q := range p.queues {
+		for i := 0; i < len(p.active); {
+			q := p.active[i]
 			if p.ask(q) {
-				p.awaitRefill(rank)
+				p.awaitRefill(q)
 			}
 			e, err := q.prefetch.tryNext(new(int), 0)
 			if err != nil {
@@ -94,7 +117,7 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 			}
 			if e != nil {
 				q.patience.endWait()
-				p.charge(rank)
+				p.charge(i)
 				return q.Subscription, e, nil
 			}
 			if q.stride != 0 && q.prefetch.isLimited() {
@@ -104,14 +127,27 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 				refilled = time.After(left)
 				break
 			}
+			if q.prefetch.park(func() { p.unparked <- q }) {
+				p.active = slices.Delete(p.active, i, i+1)
+			} else {
+				i++
+			}
 		}
 		select {
 		case <-p.arrived:
+		case q := <-p.unparked:
+			p.activate(q)
 		case <-refilled:
 		case <-ctx.Done():
 		}
 	}
 	return nil, nil, ctx.Err()
+}
+
+// activate inserts a queue at its place in p.active.
+func (p *eventSource) activate(q *sourceQueue) {
+	i, _ := slices.BinarySearchFunc(p.active, q, (*sourceQueue).compare)
+	p.active = slices.Insert(p.active, i, q)
 }
 
 // ask is prefetcher.ask for one slot or, with weights, for the queue's share of the free slots.
@@ -124,12 +160,13 @@ func (p *eventSource) ask(q *sourceQueue) (rested bool) {
 
 // awaitRefill gives a rested queue time to deliver. It also asks the queues up to twice its rank,
 // so that a slot passes thousands of empty ones after a few such delays.
-func (p *eventSource) awaitRefill(rank int) {
-	by := time.Now().Add(refillDelay)
-	p.queues[rank].refillBy = by
+func (p *eventSource) awaitRefill(q *sourceQueue) {
+	q.refillBy = time.Now().Add(refillDelay)
+	slices.SortFunc(p.queues, (*sourceQueue).compare)
+	rank := slices.Index(p.queues, q)
 	for i := rank + 1; i < min(2*rank, len(p.queues)); i++ {
 		if p.ask(p.queues[i]) {
-			p.queues[i].refillBy = by
+			p.queues[i].refillBy = q.refillBy
 		}
 	}
 }

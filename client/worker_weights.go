@@ -63,22 +63,25 @@ func weightedPrefetch(concurrency int, share float64) int {
 	return concurrency + 1 + int(share*reserve)
 }
 
-// charge reorders the queues after the one at this rank has yielded an event. That queue's virtual
-// time becomes the present, which is always 0. The queues before it were idle, and save no credit.
-func (p *eventSource) charge(rank int) {
-	taken := p.queues[rank]
+// charge moves the active queue at this index back, after it has yielded an event. Its virtual time
+// becomes the present, unless it lies in the past: a queue that was idle saves no credit.
+func (p *eventSource) charge(i int) {
+	taken := p.active[i]
 	if taken.stride == 0 {
 		return // The order is strict.
 	}
-	elapsed := taken.virtualTime
-	for _, q := range p.queues {
-		q.virtualTime = max(q.virtualTime-elapsed, 0)
+	p.virtualNow = max(p.virtualNow, taken.virtualTime)
+	if p.virtualNow >= maxStride { // Small strides would soon be lost to rounding.
+		for _, q := range p.queues {
+			q.virtualTime -= p.virtualNow
+		}
+		p.virtualNow = 0
 	}
-	taken.virtualTime = taken.stride
-	for ; rank+1 < len(p.queues) && p.queues[rank+1].virtualTime <= taken.virtualTime; rank++ {
-		p.queues[rank] = p.queues[rank+1]
-	}
-	p.queues[rank] = taken
+	p.sequence++
+	taken.sequence = p.sequence
+	taken.virtualTime = p.virtualNow + taken.stride
+	p.active = slices.Delete(p.active, i, i+1)
+	p.activate(taken)
 }
 
 // A limited queue prefetches almost nothing. Slots that become free together must therefore wait a

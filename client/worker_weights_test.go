@@ -116,11 +116,11 @@ func TestExtremeWeightsKeepVirtualTimesFinite(t *testing.T) {
 	weights := map[*Queue]float64{heavy.Queue: math.MaxFloat64, light.Queue: math.SmallestNonzeroFloat64}
 	shares := must[[]float64](t)(sharesOf([]*servedQueue{heavy, light}, weights))
 	first, second := &sourceQueue{stride: strideOf(shares[0])}, &sourceQueue{stride: strideOf(shares[1])}
-	p := &eventSource{queues: []*sourceQueue{first, second}}
+	p := &eventSource{queues: []*sourceQueue{first, second}, active: []*sourceQueue{first, second}}
 	p.charge(1)
 	p.charge(1)
 	p.charge(0)
-	if p.queues[0] != first || first.virtualTime != 1 || second.virtualTime != maxStride {
+	if p.active[0] != first || first.virtualTime != 1 || second.virtualTime != maxStride {
 		t.Errorf("the virtual times are %v and %v", first.virtualTime, second.virtualTime)
 	}
 }
