@@ -89,7 +89,7 @@ func (s *groupWriter) stepOutcome(r *jobRecord, knownSignals *uint32) (Outcome, 
 	if knownSignals == nil || r.cancelling {
 		return Done, nil
 	}
-	// A transaction's cancel is acknowledged before its intent is resolved. Only a read waits for that.
+	// A transaction's cancel is acknowledged before its intent is resolved, which only a read awaits.
 	held, err := s.parent.locked(s.p, s.p.eventLockKey(r.position))
 	if err != nil {
 		return 0, err
