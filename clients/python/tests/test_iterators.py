@@ -101,6 +101,22 @@ def test_abandoned_iterator_ends_its_wait():
     assert closed.wait(60)
 
 
+def test_closing_ends_a_source_that_is_still_referenced():
+    closed = threading.Event()
+
+    async def source():
+        try:
+            for item in range(10_000):
+                yield item
+        finally:
+            closed.set()
+
+    referenced = source()
+    with closing(bridge.iterate(referenced)) as items:
+        next(items)
+    assert closed.wait(60)
+
+
 def test_watch_resumes_behind_the_changes_that_its_caller_has_yet_to_take(proxy, proxied, name):
     first = 100
     keys = [f"{name}/{n:03}".encode() for n in range(600)]

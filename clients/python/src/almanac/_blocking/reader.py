@@ -40,9 +40,14 @@ class BatchReader(Generic[T]):
         return batch
 
     def stop(self) -> None:
-        """End the attempt in the background. The loop closes the generator once it is abandoned."""
-        if self._task is not None:
-            self._task.cancel()
+        """Close the generator in the background. A traceback may keep it from being collected."""
+        self._task = asyncio.create_task(self._close(self._task))
+
+    async def _close(self, attempt: asyncio.Task[None] | None) -> None:
+        if attempt is not None:
+            attempt.cancel()
+            await asyncio.wait([attempt])
+        await self._items.aclose()
 
     async def _read(self) -> None:
         try:
