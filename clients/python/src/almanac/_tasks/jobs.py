@@ -77,7 +77,7 @@ class AsyncJobs:
     async def count(
         self, *, state: _Countable | Iterable[_Countable], task: str | None = None, key: _KeyFilter = ...
     ) -> int:
-        """Return the number of selected jobs. The cluster reads all jobs in these states."""
+        """Return the number of selected jobs. The time grows with the jobs in these states."""
         request = api.JobsCountRequest(
             topic=self._queue, group=GROUP, selector=_selector(state, task, key, get_args(_Countable))
         )
