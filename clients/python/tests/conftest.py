@@ -87,6 +87,7 @@ class Proxy(ThreadingHTTPServer):
         self.target, self.endpoint = target, f"127.0.0.1:{self.server_port}"
         self.faults, self.requests = {}, []
         self.advertised = []  # replaces the addresses of the nodes
+        self.type_parameters = ""  # follows the media type of each response
 
     def bodies(self, method):
         return [body for name, _, body in self.requests if name == method]
@@ -120,6 +121,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
 
         if response := self.server.faults.get(method, lambda _, forward: forward())(body, forward):
             self.send_response(response[0])
+            headers["Content-Type"] += self.server.type_parameters
             length = response[2] if len(response) > 2 else len(response[1])
             for name, value in {**headers, "Content-Length": length, "Connection": "close"}.items():
                 self.send_header(name, value)

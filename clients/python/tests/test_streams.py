@@ -29,6 +29,12 @@ def test_stream_that_is_cut_at_any_byte_fails(proxy, proxied, name):
             list(proxied.stream(api.KV.Scan, request))
 
 
+def test_proxy_may_add_a_charset(proxy, proxied, name):
+    proxy.type_parameters = "; charset=utf-8"
+    proxied.put(name, "x")
+    assert [entry.text() for entry in proxied.scan(start=name, end=f"{name}\0")] == ["x"]
+
+
 def test_error_of_an_open_stream_keeps_its_reason(almanac, name):
     almanac.call(api.Keyspaces.Create, api.KeyspacesCreateRequest(name=name))
     almanac.put("key", "x", keyspace=name)

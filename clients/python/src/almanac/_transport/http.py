@@ -168,6 +168,11 @@ def header(response: httpcore.Response, lower_case_name: bytes) -> bytes:
     return next((value for name, value in response.headers if name.lower() == lower_case_name), b"")
 
 
+def media_type(response: httpcore.Response) -> str:
+    """Omit the parameters, because a proxy may add a charset."""
+    return header(response, b"content-type").partition(b";")[0].decode("ascii", "replace")
+
+
 async def read_error(response: httpcore.Response, node: httpx.URL) -> AlmanacError:
     """Return the error in a response whose status is not 200."""
     body = await response.aread()

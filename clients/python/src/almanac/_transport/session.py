@@ -19,7 +19,7 @@ from almanac._core.errors import AlmanacError, NotSentError, ProxyError, Unknown
 from almanac._core.semaphores import briefly
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._transport import levels, streams
-from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, is_private, read_error
+from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, is_private, media_type, read_error
 from almanac._transport.membership import Membership
 from almanac._transport.multiplexer import Multiplexer
 from almanac._transport.retry import FAIL_OVER, TRANSIENT, Effect, Retry
@@ -367,7 +367,7 @@ class Session:
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
         async with self._post(method.path, request, headers, _silence(timeout), nodes) as response:
             body = await response.aread()
-            if header(response, b"content-type") == b"application/proto":
+            if media_type(response) == "application/proto":
                 with suppress(DecodeError):
                     return method.response.FromString(body)
             raise errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
@@ -378,7 +378,7 @@ class Session:
         complete = False
         try:
             async with self._post(method.path, request, {"Accept": streams.STREAM_TYPES}, silence) as response:
-                is_binary = header(response, b"content-type") == streams.FRAMES_TYPE.encode()
+                is_binary = media_type(response) == streams.FRAMES_TYPE
                 split = streams.split_frames if is_binary else streams.split_lines
                 async for part in split(response.aiter_stream()):
                     self._check_open()
