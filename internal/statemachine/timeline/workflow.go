@@ -89,7 +89,7 @@ func (s *groupWriter) stepOutcome(r *jobRecord, knownSignals *uint32) (Outcome, 
 	if knownSignals == nil || r.cancelling {
 		return Done, nil
 	}
-	// A transaction's cancel is acknowledged before its intent is resolved, which only a read awaits.
+	// A transaction's cancel is acknowledged before its intent is resolved, so a read must wait.
 	held, err := s.parent.locked(s.p, s.p.eventLockKey(r.position))
 	if err != nil {
 		return 0, err
