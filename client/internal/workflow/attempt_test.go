@@ -148,6 +148,14 @@ func TestAttemptStartsNoStepAfterACancelBetweenSteps(t *testing.T) {
 	}, ErrCancelled, "load #0 #1 #2")
 }
 
+func TestAttemptReadsAfterASlowWrite(t *testing.T) {
+	j := &memoryJob{onStore: func(string, []byte) { <-time.After(maxCheckingWriteTime) }}
+	j.want(t, sequence(3, empty), nil, "load #0 #1 #2 #3")
+	if n := j.summaries.Load(); n != 4 {
+		t.Errorf("four slow writes have caused %d reads", n)
+	}
+}
+
 func TestSuspensionStoresTheNewCallsUnlessTheHistoryIsLarge(t *testing.T) {
 	for length, want := range map[int]string{1: "#2", nearlyFullEntry - 1: ""} {
 		j := new(memoryJob)

@@ -18,6 +18,10 @@ const refreshInterval = time.Second
 // way from one call to the next, but not a function that works or waits in between.
 const maxCancelCheckAge = 10 * time.Millisecond
 
+// maxCheckingWriteTime is how long a write may take if it is to replace that check. A slower
+// response may have waited behind other writes, and so predate a cancel.
+const maxCheckingWriteTime = 100 * time.Millisecond
+
 // maxLatency keeps a read that was retried through an outage from prolonging the next sleep.
 const maxLatency = 2 * time.Second
 

@@ -110,6 +110,7 @@ func (a *Attempt) encode(e *history.Entry) ([]byte, error) {
 }
 
 func (a *Attempt) write(e *history.Entry, data []byte) error {
+	sent := time.Now()
 	outcome, err := a.job.Store(a.nextName(), data, uint32(a.record.signalCount))
 	if err != nil {
 		return err
@@ -126,9 +127,12 @@ func (a *Attempt) write(e *history.Entry, data []byte) error {
 	if err := a.accept(e, len(data)); err != nil {
 		return err
 	}
-	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_UP_TO_DATE {
+	if outcome != almanacv1.RecordOutcome_RECORD_OUTCOME_UP_TO_DATE {
+		return nil
+	}
+	a.combinesWrites = true
+	if time.Since(sent) < maxCheckingWriteTime {
 		a.record.checkedAt = time.Now()
-		a.combinesWrites = true
 	}
 	return nil
 }

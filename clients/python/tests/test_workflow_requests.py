@@ -48,6 +48,7 @@ def start(request, node, proxy, proxied, name):
 @pytest.fixture
 def no_timed_reads(monkeypatch):
     monkeypatch.setattr(record, "_MAX_CANCEL_CHECK_AGE", math.inf)
+    monkeypatch.setattr(record, "_MAX_CHECKING_WRITE_TIME", math.inf)
     monkeypatch.setattr(attempt, "_READ_INTERVAL_MS", 10 * TIMEOUT * 1000)
 
 
@@ -138,5 +139,23 @@ def test_cancel_while_the_function_blocks_stops_the_next_step(node, name, start)
         time.sleep(record._MAX_CANCEL_CHECK_AGE)
         yield flow.step("b", lambda: effects.append("b"))
 
+    error_of(start(calls), "cancelled")
+    assert effects == []
+
+
+def test_cancel_while_a_response_is_delayed_stops_the_next_step(node, proxy, name, start):
+    effects = []
+
+    def calls(flow):
+        yield flow.step("a", int)
+        yield flow.step("b", lambda: effects.append("b"))
+
+    def delay(_, forward):
+        response = forward()
+        cancel(node, name)
+        time.sleep(0.1)
+        return response
+
+    proxy.script("Write", lambda _, forward: forward(), delay)
     error_of(start(calls), "cancelled")
     assert effects == []

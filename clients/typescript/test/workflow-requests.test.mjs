@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import {
   RecordAction,
   RecordOutcome,
@@ -98,6 +99,22 @@ describe("a workflow's requests", () => {
     serve();
     const handle = await workflow.using({ id: "job" }).enqueue();
     await assert.rejects(handle.result(), { status: "cancelled" });
+    assert.deepEqual(log, ["a"]);
+  });
+
+  test("notice a cancel while a response is delayed", async (t) => {
+    const { start, log, logStep } = await observed(t, async (write, forward) => {
+      const reply = await forward();
+      if (write !== "STEP#1") return reply;
+      await (await started).cancel();
+      await sleep(100);
+      return reply;
+    });
+    const started = start(async (flow) => {
+      await logStep(flow, "a");
+      await logStep(flow, "b");
+    });
+    await assert.rejects((await started).result(), { status: "cancelled" });
     assert.deepEqual(log, ["a"]);
   });
 

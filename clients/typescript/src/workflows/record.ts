@@ -9,6 +9,12 @@ import { decodeHistory, type Entry } from "./history.js";
  */
 const maxCancelCheckAge = 10;
 
+/**
+ * How long a write may take if it is to replace that check. A slower response may have waited for
+ * another range in its batch, and so predate a cancel.
+ */
+const maxCheckingWriteTime = 100;
+
 /** The signals, the cancel and the cluster's time, as of an attempt's last read of its record. */
 export class RecordView {
   readonly #job: HeldJob;
@@ -75,8 +81,8 @@ export class RecordView {
   }
 
   /** Notes that a write has found neither a cancel nor further signals. */
-  confirm(): void {
-    this.#checkedAt = now();
+  confirm(sentAt: number): void {
+    if (now() - sentAt < maxCheckingWriteTime) this.#checkedAt = now();
   }
 
   /** Makes the next `checkCancel` read, because a cancel may have arrived since the last one. */

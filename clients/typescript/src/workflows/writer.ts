@@ -1,3 +1,4 @@
+import { now } from "../core/clock.js";
 import { AlmanacError, underlyingReason } from "../core/errors.js";
 import { countFitting, maxValueBytes } from "../core/stored.js";
 import { Snooze } from "../core/verdicts.js";
@@ -175,13 +176,14 @@ export class HistoryWriter {
   async write(draft: Draft): Promise<void> {
     const { name, value } = draft;
     const change = { action: RecordAction.STEP, name, value, knownSignals: this.view.signalCount };
+    const sentAt = now();
     const outcome = await this.job.write(change).catch((error) => {
       throw underlyingReason(error) === "too_large" ? this.#giveUp(historyFull(error.message)) : error;
     });
     const upToDate = outcome === RecordOutcome.UP_TO_DATE;
     this.#accept([draft], upToDate || outcome === RecordOutcome.DONE ? value : await this.#loadNext());
     if (!upToDate) return;
-    this.view.confirm();
+    this.view.confirm(sentAt);
     this.#combinesWrites = true;
   }
 

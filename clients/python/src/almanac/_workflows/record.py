@@ -26,6 +26,9 @@ _MAX_CALLS_IN_COMMIT = 16
 # How long the last check for a cancel allows steps to start. It covers the way from one call to the
 # next, but not code that blocks in between.
 _MAX_CANCEL_CHECK_AGE = 0.01
+# How long a write may take if it is to replace that check. A slower response may have waited for
+# another range in its batch, and so predate a cancel.
+_MAX_CHECKING_WRITE_TIME = 0.1
 _WARNING_ENTRIES = 800
 _WARNING_BYTES = 3 * 1024 * 1024
 
@@ -161,12 +164,15 @@ class Record:
         if self.job._timeout_error:
             self._accept(await self._store_after_timeout(name, encoded), [encoded])
             return
+        sent = time.monotonic()
         outcome = await self.io.write(api.RECORD_ACTION_STEP, name=name, value=encoded, known_signals=self.signal_count)
         stored = await self.io.load_step(name) if outcome == api.RECORD_OUTCOME_DUPLICATE else encoded
         self._accept(stored, [encoded])
-        if outcome == api.RECORD_OUTCOME_UP_TO_DATE:
+        if outcome != api.RECORD_OUTCOME_UP_TO_DATE:
+            return
+        self._combines_writes = True
+        if time.monotonic() - sent < _MAX_CHECKING_WRITE_TIME:
             self._checked_at = time.monotonic()
-            self._combines_writes = True
 
     async def commit(self, body: Callable[[AsyncTransaction], Awaitable[Entry]]) -> None:
         """Run a transaction, and commit the entry that its body returns with it."""
