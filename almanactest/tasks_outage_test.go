@@ -3,6 +3,7 @@ package almanactest_test
 import (
 	"context"
 	"net"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -41,8 +42,9 @@ func TestServeContinuesWhileAResultWaits(t *testing.T) {
 	var refused, healed atomic.Bool
 	echo := client.NewTask[int, int](mail, "echo", client.TaskOptions{})
 	k.serveThroughOutage(func(request any) bool {
-		r, ok := request.(*almanacv1.RecordsWriteRequest)
-		if !ok || string(r.Writes[0].Value) != "1" {
+		r, _ := request.(*almanacv1.RecordsWriteRequest)
+		isFirst := func(w *almanacv1.RecordWrite) bool { return string(w.Value) == "1" }
+		if !slices.ContainsFunc(r.GetWrites(), isFirst) {
 			return false
 		}
 		refused.Store(true)

@@ -162,8 +162,11 @@ func TestWorkflowIsSnoozedUntilAnUpgrade(t *testing.T) {
 func TestWorkflowDoesNotReplayItsProgress(t *testing.T) {
 	w := startWorkflows(t)
 	w.intercept(func(request, _ any, send func() error) error {
-		if actionOf(request) == almanacv1.RecordAction_RECORD_ACTION_PROGRESS {
-			w.log(string(request.(*almanacv1.RecordsWriteRequest).Writes[0].Value))
+		r, _ := request.(*almanacv1.RecordsWriteRequest)
+		for _, write := range r.GetWrites() { // The progress may share its request with an entry.
+			if write.Action == almanacv1.RecordAction_RECORD_ACTION_PROGRESS {
+				w.log(string(write.Value))
+			}
 		}
 		return send()
 	})
