@@ -14,7 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/chromedp/cdproto/cdp"
 	"github.com/chromedp/cdproto/log"
+	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
@@ -139,7 +141,21 @@ func (w *window) goTo(path string) {
 	w.do(path, chromedp.Navigate("http://"+w.node.HTTP+path))
 }
 
-// until waits until an expression is true in the page.
+// goBack starts a navigation to the previous page. It does not wait for the load event, which a
+// page from the browser's cache never fires.
+func (w *window) goBack() {
+	w.t.Helper()
+	history, err := chromedp.Run(w.ctx, chromedp.NavigationEntries())
+	w.check(history, err)
+	previous := page.NavigateToHistoryEntryParams{EntryID: history.Entries[history.CurrentIndex-1].ID}
+	w.do("going back", chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
+		_, err := cdp.Call(ctx, target, page.NavigateToHistoryEntry, previous)
+		return err
+	}))
+}
+
+// until waits until an expression is true in the page. The expression must not navigate, because
+// that can fail its evaluation, which is then repeated.
 func (w *window) until(expression string) {
 	w.t.Helper()
 	poll.Until(w.t, 20*time.Second, expression, func(context.Context) string {

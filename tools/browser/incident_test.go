@@ -67,7 +67,7 @@ func TestIncident(t *testing.T) {
 	w.until(isOnLaterPage)
 	w.press("#list a")
 	w.shows("#status", "Dead")
-	w.until(`(history.back(), true)`)
+	w.goBack()
 	w.shows("#choice", "Last error: mailbox does not exist")
 	w.do("a reload", chromedp.Reload())
 	w.shows("#choice", "Last error: mailbox does not exist")
