@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -37,8 +38,8 @@ func (c *Children) weight() int {
 }
 
 // WakeAfterChildren waits in the background until the children of any of a parent's calls have
-// ended, and then ends the parent's suspension, which must have been applied. It gives up at any
-// error, and if memory is short, because the parent's next poll finds those ends too.
+// ended, and then ends the parent's suspension, which must have been applied. It gives up if a read
+// is refused or memory is short, because the parent's next poll finds those ends too.
 func (g *Gateway) WakeAfterChildren(
 	suspension *timeline.RecordWrite, calls []Children, memory *admission.MemoryLimiter,
 ) {
@@ -101,13 +102,12 @@ func (w *childrenWait) run(ctx context.Context) {
 func (w *childrenWait) awaitAll(ctx context.Context, children Children) bool {
 	for _, child := range children.Events {
 		q := &RecordQuery{Topic: children.Topic, Group: children.Group, Events: []Ref{child}, OnlyEnded: true}
-		q.Wait = max(w.until.Sub(w.gateway.store.Clock().Mono()), 0)
-		status := w.read(ctx, q)
+		status := w.awaitEnd(ctx, q)
 		if status == timeline.StatusCancelled {
 			// The parent also waits for the child's attempt, and would only suspend again.
 			q.Wait = 0
 			q.AwaitAttempts = true
-			status = w.read(ctx, q)
+			status, _ = w.read(ctx, q)
 		}
 		if !status.Ended() {
 			return false
@@ -116,15 +116,32 @@ func (w *childrenWait) awaitAll(ctx context.Context, children Children) bool {
 	return true
 }
 
+// awaitEnd returns the status in which the query's job has ended, or 0 if it has not in time. It
+// repeats a read that ends early, which happens when the job's range does not respond in time.
+func (w *childrenWait) awaitEnd(ctx context.Context, q *RecordQuery) timeline.JobStatus {
+	for ctx.Err() == nil {
+		q.Wait = w.until.Sub(w.gateway.store.Clock().Mono())
+		if q.Wait <= 0 {
+			break
+		}
+		status, err := w.read(ctx, q)
+		refused := err != nil && fault.KindOf(err) != fault.Deadline
+		if status != 0 || refused {
+			return status
+		}
+	}
+	return 0
+}
+
 // read returns the status of the query's job, or 0 if the read has not returned it.
-func (w *childrenWait) read(ctx context.Context, q *RecordQuery) timeline.JobStatus {
+func (w *childrenWait) read(ctx context.Context, q *RecordQuery) (timeline.JobStatus, error) {
 	result := w.memory.Begin()
 	defer result.Leave()
 	found, err := w.gateway.ReadRecords(admission.With(ctx, result), q)
 	if err != nil || len(found.List) == 0 {
-		return 0
+		return 0, err
 	}
-	return found.List[0].Status
+	return found.List[0].Status, nil
 }
 
 // waitingParents has the latest childrenWait of each parent. It is safe for concurrent use.

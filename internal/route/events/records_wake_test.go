@@ -132,6 +132,24 @@ func TestWakeSurvivesTheLossOfTheLeader(t *testing.T) {
 	})
 }
 
+func TestWakeSurvivesAnOutageOfTheChildsRange(t *testing.T) {
+	inFamily(t, 1, func(f *family) {
+		p := f.newParent()
+		p.suspend([]int{0})
+		time.Sleep(time.Second)
+		for _, r := range f.desc.Replicas {
+			f.nodes[r.Node-1].kill()
+		}
+		time.Sleep(20 * time.Second)
+		for _, n := range f.nodes {
+			n.start()
+		}
+		time.Sleep(15 * time.Second)
+		f.end(0)
+		p.want(timeline.StatusReady)
+	})
+}
+
 func TestWakeWaitEndsWithItsSuspensionItsTopicOrItsGateway(t *testing.T) {
 	for name, end := range map[string]func(*family){
 		"suspension": func(*family) { time.Sleep(61 * time.Second) },
