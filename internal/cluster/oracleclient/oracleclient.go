@@ -48,7 +48,7 @@ type Fetcher struct {
 	hint     base.NodeID // the likely leader: the last node that responded or that an error named
 	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
 	failures int         // number of consecutive failed fetches; selects the next node to try
-	stale    base.NodeID // a node that Options.Leader returned but that then failed a fetch; 0 if none
+	stale    base.NodeID // what Options.Leader returned when another node last served a fetch; 0 if none
 	anchorMS int64       // a recent reading of the oracle's clock, in ms since 1970
 	anchorAt clock.Mono
 
@@ -223,16 +223,16 @@ func (f *Fetcher) handleResponse(
 	if err != nil {
 		f.failures++
 		f.redirect = 0
-		if from == f.opts.Leader() { // Options.Leader can be outdated if this node's replica was removed
-			f.stale = from
-		}
 		if leader := fault.As(err).Leader; leader != 0 {
 			f.hint, f.redirect = leader, leader
 		}
 		return 0, err
 	}
 	f.failures, f.hint, f.redirect = 0, from, 0
-	if from == f.stale {
+	// Options.Leader is outdated if this node's replica was removed. Only another node's success
+	// shows that, because fetches from a new leader also fail until its oracle has started.
+	f.stale = f.opts.Leader()
+	if f.stale == from {
 		f.stale = 0
 	}
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {

@@ -56,6 +56,29 @@ func TestFetcherTriesStaleLeaderOnlyOnce(t *testing.T) {
 	}
 }
 
+// A fetch from a new leader times out while its oracle waits for the previous bound. That must not
+// send the later fetches back to the previous leader, where each would wait for its timeout.
+func TestFetcherKeepsAskingNewLeaderWhoseOracleIsStarting(t *testing.T) {
+	leader := base.NodeID(1)
+	f := New(Options{
+		Node: 3, Clock: clock.NewManual(0), Leader: func() base.NodeID { return leader },
+		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
+	})
+	if _, err := f.handleResponse(1, 0, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
+		t.Fatal(err)
+	}
+	leader = 3
+	var asked []base.NodeID
+	for range 7 {
+		to := f.candidate()
+		asked = append(asked, to)
+		_, _ = f.handleResponse(to, 0, nil, fault.New(fault.Unavailable, "no response"))
+	}
+	if want := []base.NodeID{3, 2, 3, 1, 3, 3, 3}; !slices.Equal(asked, want) {
+		t.Errorf("asked %v, want %v", asked, want)
+	}
+}
+
 // wires is a transport that keeps the requests for timestamps.
 type wires struct{ calls []*wire.Call }
 
@@ -195,7 +218,7 @@ func TestNewRequestIDsAreUniqueAndNotInFuture(t *testing.T) {
 // Only a timestamp that the oracle has sent proves that it was reached. Passing time does not.
 func TestFetcherKnowsOnlyReceivedTimestampsAsIssued(t *testing.T) {
 	now, at := clock.NewManual(0), base.TimestampAt(1000)
-	f := New(Options{Node: 1, Clock: now})
+	f := New(Options{Node: 1, Clock: now, Leader: func() base.NodeID { return 1 }})
 	if _, err := f.handleResponse(1, 0, (&wire.TimestampsReply{First: at}).Append(nil), nil); err != nil {
 		t.Fatal(err)
 	}
