@@ -103,6 +103,25 @@ def test_step_needs_one_request_and_a_wait_shares_its_suspension(node, proxy, st
     assert (last["strict"], last["began"][0]["call"]) == (True, "sleep c")
 
 
+def test_suspension_counts_a_step_outside_the_history(node, proxy, start, until):
+    """Middleware in another language can store such a step."""
+
+    def calls(flow):
+        yield flow.sleep("c", 3600)
+
+    def add_other_step(body, forward):
+        request = api.RecordsWriteRequest.FromString(body)
+        request.writes[0].name = "audit"
+        url = f"http://{node.endpoint}/almanac.v1.Records/Write"
+        urlopen(Request(url, request.SerializeToString(), {"Content-Type": "application/proto"})).close()
+        return forward()
+
+    proxy.script("Write", add_other_step)
+    handle = start(calls)
+    until(lambda: handle.info().status == "snoozed")
+    assert requests_of(proxy).count("SUSPEND") == 2  # The first attempt has not seen the step.
+
+
 def test_suspension_with_an_entry_survives_a_lost_response(node, proxy, start, until):
     def calls(flow):
         yield flow.step("a", int)
