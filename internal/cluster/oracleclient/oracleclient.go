@@ -49,6 +49,7 @@ type Fetcher struct {
 	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
 	failures int         // number of consecutive failed fetches; selects the next node to try
 	stale    base.NodeID // what Options.Leader returned when another node last served a fetch; 0 if none
+	servedAt clock.Mono  // when the last successful fetch ended
 	anchorMS int64       // a recent reading of the oracle's clock, in ms since 1970
 	anchorAt clock.Mono
 
@@ -220,6 +221,9 @@ func (f *Fetcher) handleResponse(
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	if err != nil && from != f.hint && began < f.servedAt {
+		return 0, err // Another fetch has since found the oracle on another node.
+	}
 	if err != nil {
 		f.failures++
 		f.redirect = 0
@@ -229,6 +233,7 @@ func (f *Fetcher) handleResponse(
 		return 0, err
 	}
 	f.failures, f.hint, f.redirect = 0, from, 0
+	f.servedAt = f.opts.Clock.Mono()
 	// Options.Leader is outdated if this node's replica was removed. Only another node's success
 	// shows that, because fetches from a new leader also fail until its oracle has started.
 	f.stale = f.opts.Leader()

@@ -59,9 +59,9 @@ func TestFetcherTriesStaleLeaderOnlyOnce(t *testing.T) {
 // A fetch from a new leader times out while its oracle waits for the previous bound. That must not
 // send the later fetches back to the previous leader, where each would wait for its timeout.
 func TestFetcherKeepsAskingNewLeaderWhoseOracleIsStarting(t *testing.T) {
-	leader := base.NodeID(1)
+	leader, now := base.NodeID(1), clock.NewManual(0)
 	f := New(Options{
-		Node: 3, Clock: clock.NewManual(0), Leader: func() base.NodeID { return leader },
+		Node: 3, Clock: now, Leader: func() base.NodeID { return leader },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
 	})
 	if _, err := f.handleResponse(1, 0, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
@@ -72,10 +72,30 @@ func TestFetcherKeepsAskingNewLeaderWhoseOracleIsStarting(t *testing.T) {
 	for range 7 {
 		to := f.candidate()
 		asked = append(asked, to)
-		_, _ = f.handleResponse(to, 0, nil, fault.New(fault.Unavailable, "no response"))
+		_, _ = f.handleResponse(to, now.Mono(), nil, fault.New(fault.Unavailable, "no response"))
 	}
 	if want := []base.NodeID{3, 2, 3, 1, 3, 3, 3}; !slices.Equal(asked, want) {
 		t.Errorf("asked %v, want %v", asked, want)
+	}
+}
+
+// Two fetches run at once, so one to a dead node can time out after the other has found the oracle.
+// If that failure started a new search, its retry would go to the same dead node, again and again.
+func TestFetcherIgnoresFailureOfFetchFromBeforeASuccess(t *testing.T) {
+	now := clock.NewManual(0)
+	f := New(Options{
+		Node: 3, Clock: now, Leader: func() base.NodeID { return 3 },
+		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
+	})
+	began := now.Mono()
+	now.Advance(time.Millisecond)
+	if _, err := f.handleResponse(3, began, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
+		t.Fatal(err)
+	}
+	now.Advance(fetchTimeout)
+	_, _ = f.handleResponse(2, began, nil, fault.New(fault.Unavailable, "no response"))
+	if to := f.candidate(); to != 3 {
+		t.Errorf("asks node %d, not the oracle's", to)
 	}
 }
 
