@@ -111,6 +111,16 @@ func (o *outage) partition(last base.NodeID) {
 	o.lose(func(from, to base.NodeID, _ *wire.Message) bool { return (from <= last) != (to <= last) })
 }
 
+// awaitSystemLeader waits until the system range has a leader. If two nodes are cut off, its
+// election needs every remaining vote, and can split several times.
+func (o *outage) awaitSystemLeader() {
+	for end := time.Now().Add(time.Minute); o.leader(base.SystemRange) == 0; <-time.After(50 * time.Millisecond) {
+		if time.Now().After(end) {
+			o.t.Fatal("the system range has no leader after a minute")
+		}
+	}
+}
+
 // publish adds one job to each partition that has a quorum, and returns the IDs by partition. All
 // jobs of a kind in a partition have the same key.
 func (o *outage) publish(kind, name string) (ids [outagePartitions]string) {
@@ -230,6 +240,7 @@ func runOutage(t *testing.T, name string, seed uint64) []string {
 
 		outageFaults[name](o)
 		<-time.After(5 * time.Second) // The ranges elect new leaders.
+		o.awaitSystemLeader()
 		if !o.noRival {
 			stopRival := o.work(new(link).connect(t, ports, 5))
 			defer func() { _ = stopRival() }()
