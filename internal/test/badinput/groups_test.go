@@ -80,7 +80,7 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 		"event|reschedule|t|--id|none|--in|1h":             `{"answer":"not_found"}`,
 		"event|reschedule|t|--id|due|--in|1h":              `{"answer":"already_due"}`,
 		"event|replay|t|--from|" + year:                    "",
-		"dlq|redrive|t|--group|g|--partition|0|--number|3": `{"topic":"t","group":"g","redriven":0}`,
+		"dlq|redrive|t|--group|g|--partition|0|--number|3": `{"topic":"t","group":"g","redriven":0,"dry_run":false,"left":[]}`,
 	} {
 		if out := strings.TrimSpace(s.ok(t, strings.Split(args, "|")...)); out != want {
 			t.Errorf("%s: %s, want %s", args, out, want)

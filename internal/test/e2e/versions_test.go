@@ -27,9 +27,14 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 	tier.NeedProcesses(t)
 	last, first := proctest.BuildRelease(t, release), proctest.BuildRelease(t, first)
 
-	// Commands of one version at nodes of the other one answer as both did together.
+	// Commands of one version at nodes of the other one answer as both did together, apart from the
+	// breaks that the changelog names.
 	t.Run("commands", func(t *testing.T) {
 		before, err := compat.Read("../compat/testdata/commands.txt")
+		if err != nil {
+			t.Fatal(err)
+		}
+		named, err := compat.ReadNamedBreaks("../../../CHANGELOG.md")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -39,7 +44,7 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			for _, missing := range answers.Missing(before) {
+			for _, missing := range answers.Missing(named.Unbroken(before, answers)) {
 				if !strings.HasPrefix(missing, "almanac") { // as the list of commands does
 					t.Errorf("with %s commands: %s", pair.name, missing)
 				}
