@@ -2,6 +2,7 @@ package store
 
 import (
 	"log/slog"
+	"math"
 	"runtime"
 	"testing"
 	"time"
@@ -213,7 +214,7 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 		held := int64(0)
 		for _, v := range slow.store.Replicas() {
 			if v.Descriptor.Topic != 0 {
-				held += int64(v.Last-slow.logs.Log(v.Descriptor.Range).Last()) * size
+				held += slow.unsavedBytes(t, v)
 			}
 		}
 		if held > unsaved.Limit() || recent.Used() > recent.Limit() {
@@ -235,6 +236,24 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 	if unsaved.Used() != 0 || recent.Used() > 16<<10 { // the system range is never idle
 		t.Errorf("idle ranges hold %d unsaved bytes and %d recent ones", unsaved.Used(), recent.Used())
 	}
+}
+
+// unsavedBytes returns the size of the entries that a replica has only in memory. It reads them
+// from the leader's log.
+func (n *stillNode) unsavedBytes(t *testing.T, v *replica.Visible) (bytes int64) {
+	r := v.Descriptor.Range
+	saved := n.logs.Log(r).Last()
+	if saved == v.Last {
+		return 0
+	}
+	entries, err := n.c.nodes[v.Leader-1].logs.Log(r).Entries(saved+1, v.Last+1, math.MaxInt)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range entries {
+		bytes += int64(entries[i].Size())
+	}
+	return bytes
 }
 
 // publishEnvelope returns a command that publishes an event of a size in a range.
