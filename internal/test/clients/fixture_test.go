@@ -133,12 +133,6 @@ func (f *fixture) setBackoff(d time.Duration) {
 	f.alter(&almanacv1.GroupPolicy{BackoffMs: new(d.Milliseconds()), BackoffMaxMs: new(d.Milliseconds())})
 }
 
-func (f *fixture) alter(policy *almanacv1.GroupPolicy) {
-	request := &almanacv1.GroupsAlterRequest{Topic: f.Name, Group: group, Policy: policy}
-	_, err := f.client.Groups.Alter(f.context(), request)
-	f.must(err)
-}
-
 // deploy replaces the worker, which must have run a job.
 func (f *fixture) deploy(version program.Deploy) {
 	f.stop()

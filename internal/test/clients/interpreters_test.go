@@ -101,6 +101,12 @@ func openQueue(t *testing.T, c *proctest.Cluster, name string) *queue {
 	return q
 }
 
+func (q *queue) alter(policy *almanacv1.GroupPolicy) {
+	request := &almanacv1.GroupsAlterRequest{Topic: q.Name, Group: group, Policy: policy}
+	_, err := q.client.Groups.Alter(q.context(), request)
+	q.must(err)
+}
+
 func (q *queue) startWorker(in interpreter) {
 	q.worker++
 	q.language, q.driver = in.language, in.driver

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/clients/program"
@@ -60,6 +61,8 @@ func TestWorkflowsMatchReference(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				q := newQueue(t, c, randomAckDeadline)
 				q.Attempts = 50 // Each lost delivery uses up an attempt, and must not kill the job.
+				// A job whose history a released worker rejects must use up these attempts quickly.
+				q.alter(&almanacv1.GroupPolicy{BackoffMaxMs: new(int64(200))})
 				differences := runRandomPrograms(q, team, generateJobs(featuresOf(team...), seeds))
 				for _, difference := range differences[:min(len(differences), 3)] {
 					t.Error(difference)
