@@ -48,7 +48,7 @@ type Fetcher struct {
 	hint     base.NodeID // the likely leader: the last node that responded or that an error named
 	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
 	failures int         // number of consecutive failed fetches; selects the next node to try
-	stale    base.NodeID // what Options.Leader returned when another node last served a fetch; 0 if none
+	stale    base.NodeID // what Options.Leader returned when a search ended at another node; 0 if none
 	servedAt clock.Mono  // when the last successful fetch ended
 	anchorMS int64       // a recent reading of the oracle's clock, in ms since 1970
 	anchorAt clock.Mono
@@ -232,14 +232,16 @@ func (f *Fetcher) handleResponse(
 		}
 		return 0, err
 	}
-	f.failures, f.hint, f.redirect = 0, from, 0
-	f.servedAt = f.opts.Clock.Mono()
-	// Options.Leader is outdated if this node's replica was removed. Only another node's success
-	// shows that, because fetches from a new leader also fail until its oracle has started.
-	f.stale = f.opts.Leader()
-	if f.stale == from {
+	// Options.Leader is outdated if this node's replica was removed. Only a search that ends at
+	// another node shows that, because fetches from a new leader also fail until its oracle starts.
+	if f.failures > 0 {
+		f.stale = f.opts.Leader()
+	}
+	if from == f.stale {
 		f.stale = 0
 	}
+	f.failures, f.hint, f.redirect = 0, from, 0
+	f.servedAt = f.opts.Clock.Mono()
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
 		// The Number field of a request ID encodes this node's estimate of the oracle's time. After
 		// a failover, the new oracle's clock may be behind the last Number issued. New requests

@@ -79,6 +79,19 @@ func TestFetcherKeepsAskingNewLeaderWhoseOracleIsStarting(t *testing.T) {
 	}
 }
 
+func TestFetcherAsksNewLeaderAfterLateResponseOfPreviousOne(t *testing.T) {
+	f := New(Options{
+		Node: 3, Clock: clock.NewManual(0), Leader: func() base.NodeID { return 2 },
+		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
+	})
+	if _, err := f.handleResponse(1, 0, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
+		t.Fatal(err)
+	}
+	if to := f.candidate(); to != 2 {
+		t.Errorf("asks node %d, not the new leader", to)
+	}
+}
+
 // Two fetches run at once, so one to a dead node can time out after the other has found the oracle.
 // If that failure started a new search, its retry would go to the same dead node, again and again.
 func TestFetcherIgnoresFailureOfFetchFromBeforeASuccess(t *testing.T) {
@@ -238,7 +251,7 @@ func TestNewRequestIDsAreUniqueAndNotInFuture(t *testing.T) {
 // Only a timestamp that the oracle has sent proves that it was reached. Passing time does not.
 func TestFetcherKnowsOnlyReceivedTimestampsAsIssued(t *testing.T) {
 	now, at := clock.NewManual(0), base.TimestampAt(1000)
-	f := New(Options{Node: 1, Clock: now, Leader: func() base.NodeID { return 1 }})
+	f := New(Options{Node: 1, Clock: now})
 	if _, err := f.handleResponse(1, 0, (&wire.TimestampsReply{First: at}).Append(nil), nil); err != nil {
 		t.Fatal(err)
 	}
