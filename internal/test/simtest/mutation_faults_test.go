@@ -137,9 +137,9 @@ func (m *nemesis) handOver(d *base.RangeDescriptor, n *node, to base.ReplicaDesc
 	ask()
 }
 
-// slowStamps delays timestamps on their way to an orderer that asks for them. Mostly it also
-// moves the oracle to a node from which timestamps arrive fast, so that later ones arrive
-// first.
+// slowStamps delays and reorders timestamps on their way to an orderer that asks for them. Mostly
+// it also moves the oracle to a node from which timestamps arrive fast. That alone hardly reorders
+// them, because a node discards a response that arrives after its replica has voted.
 func (m *nemesis) slowStamps(*node) {
 	w := m.w
 	d := &w.ranges[0]
@@ -148,6 +148,9 @@ func (m *nemesis) slowStamps(*node) {
 		return
 	}
 	m.slow(n.id, slow.id, false)
+	f := w.calls.Faults(n.id, slow.id)
+	f.Reorder = 0.5
+	w.calls.SetFaults(n.id, slow.id, f)
 	heal := func() { m.healLater(500*time.Millisecond, 2*time.Second) }
 	if to := w.other(d, n); to.Node != slow.id {
 		m.later(50*time.Millisecond, 300*time.Millisecond, func() { m.handOver(d, n, to, heal) })
