@@ -66,18 +66,39 @@ func Obsolete(r storage.Reader, id base.PartitionID, g *Group, e *Event) (bool, 
 // only an event that is unfinished or dead.
 func (a *publisher) newestWithName(name jobName) (*Event, error) {
 	if taken, ok := a.taken[name]; ok {
-		return a.eventAt(taken.now)
+		ev, err := a.eventAt(taken.now)
+		if err != nil || ev != nil || !taken.cancelled {
+			return ev, err
+		}
+		return a.leftoverPredecessor(name)
 	}
 	for _, e := range slices.Backward(a.expired) {
 		if e.name == name {
 			return a.eventAt(e.entry.now)
 		}
 	}
+	return a.searchUnfinished(name)
+}
+
+// leftoverPredecessor returns the newest replaced event with a name that is still unfinished, or
+// nil. A job that a cancel has spared can be deleted while its own predecessor runs.
+func (a *publisher) leftoverPredecessor(name jobName) (*Event, error) {
+	ev, err := a.searchUnfinished(name)
+	if err != nil || ev == nil || ev.Flags&FlagReplaced == 0 {
+		return nil, err
+	}
+	return ev, nil
+}
+
+// searchUnfinished returns the newest event with a name that is unfinished or dead, or nil.
+func (a *publisher) searchUnfinished(name jobName) (*Event, error) {
 	groups, err := a.p.liveGroups(a.v)
 	if err != nil {
 		return nil, err
 	}
-	return a.unfinishedJob(groups, name)
+	search := jobSearch{r: a.v, p: a.p, groups: groups}
+	err = search.byName(name)
+	return search.newest, err
 }
 
 // wouldReplace reports whether a replacement with this name finds a job that is unfinished or dead.
