@@ -250,7 +250,8 @@ func (m *replaceModel) answer(t *rapid.T, id *replacedID, ack bool) {
 	if got == timeline.Full {
 		return
 	}
-	if got != want {
+	// The ack of a cancelled job counts until the cursor has passed that job.
+	if got != want && !(id.cancelled && ack && got == timeline.Done) {
 		t.Fatalf("the answer to %v has the outcome %d, want %d", pos, got, want)
 	}
 	id.running = nil
