@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -137,6 +138,25 @@ func TestPresumedRecordDoesNotReplaceAClaim(t *testing.T) {
 	f.d.RecordingDone(presumed, true)
 	if f.d.Recorded(id) != 0 {
 		t.Error("the gateway may forget a delivery that the log does not show as taken")
+	}
+}
+
+// A deposed leader refuses the claim of its successor's delivery. The gateway must still make that
+// claim to the real leader.
+func TestRefusedClaimIsKeptUntilTheLeaderHasDelivered(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{})
+	id := SessionID{Gateway: 1, ID: 1}
+	must(t, f.d.Open(f.now, f.e, id, modelParts, 1))
+	claim := wire.Claim{Position: base.Position{DueMS: f.times().ClockMS + 1}, Generation: 1, Attempt: 1}
+	must(t, f.d.Adopt(f.times(), f.e, id, wire.Member{ID: 5, Kind: timeline.PollingMember}, []wire.Claim{claim}))
+	f.d.Refresh(f.now, id, SessionUpdate{Granted: 2, Taken: 1})
+	if n := f.d.Recorded(id); n != 0 {
+		t.Errorf("before a delivery, the gateway may forget %d claims", n)
+	}
+	f.due(0, 1)
+	f.pump()
+	if n := f.d.Recorded(id); n != 1 {
+		t.Errorf("after a delivery, the gateway may forget %d claims, want 1", n)
 	}
 }
 

@@ -270,7 +270,8 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 		return nil
 	}
 	s.member = m
-	s.sent = uint64(len(claims))
+	s.claimed = uint64(len(claims))
+	s.sent = s.claimed
 	s.emitted = s.sent
 	s.granted = s.sent
 	for i := range claims {

@@ -102,6 +102,11 @@ func (d *Dispatcher) Recorded(id SessionID) uint64 {
 	if s == nil || s.member.ID == 0 {
 		return 0
 	}
+	// A deposed leader refuses the claims of its successor's deliveries. Only a delivery of its own
+	// shows that this leader was not deposed (E7).
+	if s.refused > 0 && s.emitted == s.claimed {
+		return 0
+	}
 	for len(s.recent) > 0 {
 		if del := s.recent[0]; del.heldBy(s) && del.record != recordedTaken {
 			return del.number

@@ -33,6 +33,7 @@ type session struct {
 	unemitted  int    // the size of those deliveries, in bytes
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
 	refused    uint64 // every claim that has failed is numbered below this
+	claimed    uint64 // the number of claims, which are the session's first deliveries
 	unsettled  int    // deliveries that are in flight
 	window     window
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
