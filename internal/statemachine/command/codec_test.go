@@ -365,23 +365,17 @@ func TestDecodersTakeAnyBytes(t *testing.T) {
 	})
 }
 
-// A command that is truncated, or has trailing bytes, is never accepted.
+// A command with trailing bytes is never accepted. A truncated one is accepted only if it is the
+// exact encoding of a command without optional last fields.
 func TestDecodeRejectsTruncatedOrPaddedCommands(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
 		env := mustEncode(t, h, body)
-		switch b := body.(type) { // these commands are also complete without their optional last field
-		case *timeline.Publish:
-			for i := range b.Batches {
-				b.Batches[i].Parts = nil
-			}
-		case *timeline.Cancel:
-			b.First = 0
-		}
-		whole := len(mustEncode(t, h, body))
 		cut := rapid.IntRange(0, len(env)-1).Draw(t, "cut")
-		if _, err := Decode(env[:cut:cut]); fault.KindOf(err) != fault.Corrupt && cut != whole {
+		short, err := Decode(env[:cut:cut])
+		isComplete := err == nil && bytes.Equal(mustEncode(t, short.Header, short.Body), env[:cut])
+		if !isComplete && fault.KindOf(err) != fault.Corrupt {
 			t.Fatalf("cut at %d of %d: got %v", cut, len(env), err)
 		}
 		if _, err := Decode(append(env, 0)); fault.KindOf(err) != fault.Corrupt {
