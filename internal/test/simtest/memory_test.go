@@ -129,7 +129,7 @@ func (w *World) most(field string) int {
 		return ranges * 4 * (l.MaxMessageBytes/16 + 1)
 	case "raft.run.from/raftpb.Entry.Data", "base.Entry.Data":
 		return ranges * 4 * (l.MaxMessageBytes + 1024)
-	case "raft.unstable.entries/raftpb.Entry.Data":
+	case "raft.unstable.entries/raftpb.Entry.Data", "raft.save.entries/raftpb.Entry.Data":
 		// one entry may be larger, and the system range's do not count
 		return w.unsaved + ranges*(l.MaxMessageBytes+1024)
 	case "tracker.Inflights.buffer":
