@@ -274,7 +274,8 @@ var mutations = []Mutation{
 		with(func(p *Mutation) { p.caught = `has not come back` }),
 	jobBug("absent poller loses events", "dispatch/absence.go", plannedChanges, mutation.AbsentPollerLosesEvents),
 	jobBug("extension unrecorded", "dispatch/record.go", plannedChanges, mutation.ExtensionUnrecorded),
-	jobBug("long delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.LongDeliveryUnrecorded),
+	jobBug("long delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.LongDeliveryUnrecorded).
+		with(func(p *Mutation) { p.focus = leaderCrashes }), // Planned changes record all deliveries.
 	jobBug("ordered delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.OrderedDeliveryUnrecorded),
 	jobBug("delivery after yield unrecorded", "dispatch/record.go", plannedChanges,
 		mutation.DeliveryAfterYieldUnrecorded),
@@ -396,6 +397,9 @@ var (
 	}}
 	deaths = &focus{"deaths at votes and snapshots", func(m *nemesis) []func(*node) {
 		return []func(*node){m.dieAtVote, m.dieAtSnapshot}
+	}}
+	leaderCrashes = &focus{"crashes of the events' leaders", func(m *nemesis) []func(*node) {
+		return []func(*node){m.crashEventLeader}
 	}}
 	leaderMoves = &focus{"moves of the leader's replica", func(m *nemesis) []func(*node) {
 		return []func(*node){m.moveEvents}
