@@ -61,13 +61,13 @@ type Dispatcher struct {
 	// replica updates it like Marked.
 	LongLists bool
 	// RecordsNames is set if the range's feature level allows Assignment.NameHash. The replica
-	// updates it like Marked.
+	// must set it before the first Recording.
 	RecordsNames bool
 	// Expires is set if the cluster's feature level lets events expire. The replica updates it like
 	// Marked.
 	Expires bool
 	// RecordsAttempts is set if the range's feature level allows timeline.Execution. The replica
-	// updates it like Marked.
+	// updates it like RecordsNames.
 	RecordsAttempts bool
 
 	opts             Options
