@@ -240,7 +240,9 @@ func (f *Fetcher) handleResponse(
 	if from == f.stale {
 		f.stale = 0
 	}
-	f.failures, f.hint, f.redirect = 0, from, 0
+	f.failures = 0
+	f.hint = from
+	f.redirect = 0
 	f.servedAt = f.opts.Clock.Mono()
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
 		// The Number field of a request ID encodes this node's estimate of the oracle's time. After
