@@ -348,16 +348,26 @@ func (s *Store) InContact() bool {
 
 func (s *Store) noteContact(c Cluster) {
 	now := s.opts.Clock.Mono()
-	if last := s.learned.Load(); last != nil && now.Sub(last.at) >= contactTimeout {
+	if s.lacksContact(now) {
 		s.outageAt.Store(int64(now))
 	}
 	s.learned.Store(&learned{Cluster: c, at: now})
 }
 
+// lacksContact reports whether the node has waited too long for a heartbeat response, which may be
+// its first.
+func (s *Store) lacksContact(now clock.Mono) bool {
+	since := s.begun
+	if last := s.learned.Load(); last != nil {
+		since = last.at
+	}
+	return now.Sub(since) >= contactTimeout
+}
+
 // lastOutage implements replica.Options.LastOutage. It remembers an outage, because the leaders may
 // have been paused or blocked throughout.
 func (s *Store) lastOutage(now clock.Mono) clock.Mono {
-	if last := s.learned.Load(); last == nil || now.Sub(last.at) >= contactTimeout {
+	if s.lacksContact(now) {
 		return now
 	}
 	return clock.Mono(s.outageAt.Load())
