@@ -127,7 +127,9 @@ func TestPresumedRecordDoesNotReplaceAClaim(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{KeyInFlight: 1})
 	f.keyed("a")
 	f.openAs(1, roaming, 1)
-	d := f.send()[1][0].Deliveries[0]
+	sent := f.send()
+	f.commitAssignments(f.nowMS)
+	d := sent[1][0].Deliveries[0]
 	f.expire(7 * time.Second)
 	presumed := f.d.Recording(f.now, f.nowMS)
 	id := SessionID{Gateway: 2, ID: 2}

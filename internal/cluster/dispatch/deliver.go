@@ -187,9 +187,10 @@ func (d *Dispatcher) recordsBeforeSending(now clock.Mono, l *partitionDispatcher
 		return true
 	}
 	// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
-	// that. The next leader must not discard a replaced event that is still running.
+	// that. The next leader must not discard a replaced event that is still running, or give away
+	// the slot of a key.
 	return slices.ContainsFunc(batch, func(p pick) bool {
-		return p.item.deliveries > p.item.recorded || p.item.exclusive
+		return p.item.deliveries > p.item.recorded || p.item.exclusive || p.item.hasSlot
 	})
 }
 

@@ -65,6 +65,26 @@ func TestSessionWithUnsentDeliveriesIsNotStalled(t *testing.T) {
 	}
 }
 
+// The job has only just started, and its member has yet to find the next leader.
+func TestLimitPerKeyHoldsThroughACrash(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{KeyInFlight: 1})
+	f.keyed("a")
+	f.openAs(1, roaming, 1)
+	sent := f.send()
+	f.commitAssignments(f.nowMS)
+	if len(positions(sent[1])) != 1 {
+		t.Fatalf("the first member has received %v", sent[1])
+	}
+	f.changeLeader()
+	f.keyed("a")
+	f.openAs(2, wire.Member{ID: roaming.ID + 1}, 2)
+	sent = f.send()
+	f.commitAssignments(f.nowMS)
+	if len(sent[2]) != 0 {
+		t.Errorf("the second member has received %v, although the key is in use", positions(sent[2]))
+	}
+}
+
 func TestDeliveryKeepsTheDeadlineThatItWasSentWith(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
 	f.due(0, 1)

@@ -109,12 +109,12 @@ func (b *jobBook) guaranteed(j *job) bool {
 		return false
 	}
 	if b.w.cfg.Jobs == anyFaults {
-		// Any delivery of a shared group may be unrecorded, until an extension is confirmed.
-		recorded := j.worker.group == orderedGroup || j.extendedAt != 0 && !b.repeated(j)
+		// Any other delivery of a shared group may be unrecorded, until an extension is confirmed.
+		recorded := j.worker.group == orderedGroup || j.blocksKey() || j.extendedAt != 0 && !b.repeated(j)
 		return recorded && (j.holder.Polls() || b.heard(j) || (j.holder.Roams() && j.heardAtStart))
 	}
 	// groupSlots allows no spare permits.
-	if j.worker.group == orderedGroup || b.w.cfg.Limited || isReplaceable(j.Delivery) {
+	if j.worker.group == orderedGroup || j.blocksKey() || b.w.cfg.Limited || isReplaceable(j.Delivery) {
 		return true // The leader has recorded the delivery before sending it.
 	}
 	// After a crash, two deliveries can have the same number, and a nack of one ends the other.
