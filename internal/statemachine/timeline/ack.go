@@ -98,6 +98,10 @@ const (
 	Restarted     Outcome = 17 // a finish has restarted its workflow, because a signal was unread
 	SignalsUnread Outcome = 18 // a finish has made its workflow dead, because a signal is still unread
 	UpToDate      Outcome = 19 // the step is stored, and its workflow has neither a cancel nor an unknown signal
+
+	// A failure has the following outcomes in place of a retry.
+	TooLate    Outcome = 20 // it has ended an expired job
+	Superseded Outcome = 21 // it has ended a replaced event
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of

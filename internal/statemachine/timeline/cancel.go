@@ -210,7 +210,7 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
 	find := e.p.find
 	if e.rules.keepJobs {
-		find = e.p.findJob
+		find = e.p.findJobToChange
 	}
 	pos, value, taken, err := find(e.v, e.clockMS, e.atLevel(ref))
 	if err != nil {

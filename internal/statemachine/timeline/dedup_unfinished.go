@@ -39,11 +39,7 @@ func (a *publisher) checkID(e *NewEvent, j *evaluation) error {
 func (a *publisher) unfinishedJob(groups []Group, name jobName) (*Event, error) {
 	taken, ok := a.taken[name]
 	if !ok {
-		search := jobSearch{r: a.v, p: a.p, groups: groups}
-		if err := search.byName(name); err != nil {
-			return nil, err
-		}
-		return search.newest, nil
+		return a.p.unfinishedWithName(a.v, groups, name)
 	}
 	e, err := a.p.findEvent(a.v, a.clockMS, &Ref{Position: taken.now})
 	if err != nil {

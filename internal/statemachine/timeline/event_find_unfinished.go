@@ -45,6 +45,26 @@ func (p *partition) findJob(
 	return s.newest.Position, appendEvent(nil, s.newest), taken, nil
 }
 
+// findJobToChange is like findJob. If an ID leads to a deleted event, it also finds a job that this
+// event has replaced, which can outlive it after a cancel has spared both.
+func (p *partition) findJobToChange(
+	r storage.Reader, clockMS int64, ref *Ref,
+) (pos base.Position, value []byte, taken bool, err error) {
+	pos, value, taken, err = p.findJob(r, clockMS, ref)
+	if err != nil || value != nil || !taken {
+		return pos, value, taken, err
+	}
+	groups, err := p.liveGroups(r)
+	if err != nil {
+		return pos, nil, taken, err
+	}
+	e, err := p.replacedWithName(r, groups, ref.name())
+	if err != nil || e == nil {
+		return pos, nil, taken, err
+	}
+	return e.Position, appendEvent(nil, e), taken, nil
+}
+
 // findEvent is like findJob, but decodes the event. It returns nil if there is none.
 func (p *partition) findEvent(r storage.Reader, clockMS int64, ref *Ref) (*Event, error) {
 	pos, value, _, err := p.findJob(r, clockMS, ref)
@@ -59,6 +79,23 @@ func (p *partition) findEvent(r storage.Reader, clockMS int64, ref *Ref) (*Event
 		return nil, err
 	}
 	return &e, nil
+}
+
+// unfinishedWithName returns the newest event with a name that is unfinished or dead in one of the
+// groups, or nil.
+func (p *partition) unfinishedWithName(r storage.Reader, groups []Group, name jobName) (*Event, error) {
+	search := jobSearch{r: r, p: p, groups: groups}
+	err := search.byName(name)
+	return search.newest, err
+}
+
+// replacedWithName is like unfinishedWithName, but returns nil unless that event was replaced.
+func (p *partition) replacedWithName(r storage.Reader, groups []Group, name jobName) (*Event, error) {
+	e, err := p.unfinishedWithName(r, groups, name)
+	if err != nil || e == nil || e.Flags&FlagReplaced == 0 {
+		return nil, err
+	}
+	return e, nil
 }
 
 // jobSearch collects the newest of the unfinished events that match a reference.

@@ -11,9 +11,6 @@ import (
 // A job with HeaderExpires ends instead of starting late. "Expiry" in RECORDS.md explains this
 // file.
 
-// TooLate is the outcome of a failure that has ended an expired job, in place of a retry.
-const TooLate Outcome = 20
-
 // ExpiryMS returns the last time at which a group may start an attempt of an event, or 0 if there
 // is no such limit. A job with a stored step may be half done, so it has none.
 func ExpiryMS(r storage.Reader, id base.PartitionID, g base.GroupID, e *Event) (int64, error) {

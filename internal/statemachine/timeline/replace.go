@@ -9,9 +9,6 @@ import (
 
 // Of the events with one ID, the newest wins. "Replacements" in DESIGN.md explains this file.
 
-// Superseded is the outcome of a failure that has ended a replaced event, in place of a retry.
-const Superseded Outcome = 19
-
 // unfinishedEventAt returns the event at pos if a group has yet to ack or dead-letter it, and
 // otherwise nil.
 func (p *partition) unfinishedEventAt(r storage.Reader, g *Group, pos base.Position) (*Event, error) {
@@ -83,11 +80,11 @@ func (a *publisher) newestWithName(name jobName) (*Event, error) {
 // leftoverPredecessor returns the newest replaced event with a name that is still unfinished, or
 // nil. A job that a cancel has spared can be deleted while its own predecessor runs.
 func (a *publisher) leftoverPredecessor(name jobName) (*Event, error) {
-	ev, err := a.searchUnfinished(name)
-	if err != nil || ev == nil || ev.Flags&FlagReplaced == 0 {
+	groups, err := a.p.liveGroups(a.v)
+	if err != nil {
 		return nil, err
 	}
-	return ev, nil
+	return a.p.replacedWithName(a.v, groups, name)
 }
 
 // searchUnfinished returns the newest event with a name that is unfinished or dead, or nil.
@@ -96,9 +93,7 @@ func (a *publisher) searchUnfinished(name jobName) (*Event, error) {
 	if err != nil {
 		return nil, err
 	}
-	search := jobSearch{r: a.v, p: a.p, groups: groups}
-	err = search.byName(name)
-	return search.newest, err
+	return a.p.unfinishedWithName(a.v, groups, name)
 }
 
 // wouldReplace reports whether a replacement with this name finds a job that is unfinished or dead.

@@ -9,9 +9,9 @@ import (
 
 // After the cancel of a replacement, its ID leads to the newest predecessor. That job can end and
 // be deleted while another group still runs an older one.
-func TestReplacementWaitsForJobThatOutlivesTheOneThatItsIDNames(t *testing.T) {
+func outliveTheJobThatAnIDNames(t *testing.T) (w *waitingWorld, running base.Position) {
 	policy := Policy{MaxAttempts: 10, MaxDeliveries: 10}
-	w := newWaitingWorld(t, newView(t), policy)
+	w = newWaitingWorld(t, newView(t), policy)
 	w.level = ReplaceLevel
 	w.policy.DedupWindowMS = 7 * oneDayMS
 	w.check(ApplyCreateGroup(w.env(), &CreateGroup{
@@ -35,7 +35,7 @@ func TestReplacementWaitsForJobThatOutlivesTheOneThatItsIDNames(t *testing.T) {
 		w.check(err)
 	}
 
-	running := replace(0)
+	running = replace(0)
 	answer(1, running, 0)
 	answer(2, running, FailureNack) // Its retry has a copy of the event.
 	spared := replace(0)
@@ -45,10 +45,28 @@ func TestReplacementWaitsForJobThatOutlivesTheOneThatItsIDNames(t *testing.T) {
 	answer(1, spared, 0)
 	answer(2, spared, FailureUntaken)
 	w.pass(2 * oneDayMS)
+	return w, running
+}
 
-	newest, _, err := ReadEvent(w.v, testPartition, replace(0))
+func TestReplacementWaitsForJobThatOutlivesTheOneThatItsIDNames(t *testing.T) {
+	w, running := outliveTheJobThatAnIDNames(t)
+	published := w.publish(NewEvent{MessageID: "a", Replace: true})
+	newest, _, err := ReadEvent(w.v, testPartition, published[0].Position)
 	w.check(err)
 	if want := []base.Position{running}; !slices.Equal(newest.Predecessors, want) {
 		t.Errorf("the replacement waits for %v, want %v", newest.Predecessors, want)
+	}
+}
+
+func TestCancelReachesJobThatOutlivesTheOneThatItsIDNames(t *testing.T) {
+	w, running := outliveTheJobThatAnIDNames(t)
+	changes, err := ApplyCancel(w.env(), &Cancel{Partition: testPartition, Events: []Ref{{MessageID: "a"}}})
+	w.check(err)
+	g, _, err := ReadGroup(w.v, testPartition, 2)
+	w.check(err)
+	unfinished, err := FirstUnfinished(w.v, testPartition, &g, []base.Position{running})
+	w.check(err)
+	if unfinished == running {
+		t.Errorf("the job can still run after a cancel with the result %v", changes)
 	}
 }

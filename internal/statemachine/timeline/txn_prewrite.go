@@ -152,7 +152,7 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	}
 	find := p.find
 	if (t.rules.keepJobs && it.Publish == nil) || t.rules.newestWins {
-		find = p.findJob
+		find = p.findJobToChange
 	}
 	pos, value, taken, err := find(t.v, t.clockMS, ref)
 	if err != nil {
