@@ -47,6 +47,10 @@ func (d *Dispatcher) Resume(now Times, r storage.Reader, parts []base.PartitionI
 	return nil
 }
 
+// maxLagMS is how far the time in an assignment may be behind. A leader knows only a lower bound on
+// the oracle's time, which itself lags by the delay of its samples until it steps forward.
+const maxLagMS = 1000
+
 // resumeDelivery restores the delivery of an assignment, or deletes the assignment if the delivery
 // has ended.
 func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reader, a *timeline.Assignment) error {
@@ -76,7 +80,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	del.record = recordingUntaken
 	if a.LeftMS > 0 {
 		// The member could not extend its deadline while the range had no leader.
-		x := resumedDeadline{delivery: del, dueMS: cmp.Or(a.AtMS, nowMS) + a.LeftMS}
+		x := resumedDeadline{delivery: del, dueMS: cmp.Or(a.AtMS, nowMS) + maxLagMS + a.LeftMS}
 		x.earliest = d.opts.deadline(now, (d.opts.SessionTimeout + del.failoverTime()).Milliseconds())
 		x.setTo = max(d.opts.deadline(now, min(x.dueMS-nowMS, a.LeftMS)), x.earliest)
 		d.expiry.add(x.setTo, del)

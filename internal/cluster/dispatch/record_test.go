@@ -179,11 +179,26 @@ func TestDeadlineDoesNotStartAgainUnderALeaderWithoutTime(t *testing.T) {
 	must(t, f.d.Resume(f.times(), f.e, modelParts))
 	f.nowMS += 40_000
 	f.d.CorrectDeadlines(f.now, f.nowMS)
-	if f.expire(19 * time.Second); f.inFlight() != 1 {
+	if f.expire(20 * time.Second); f.inFlight() != 1 {
 		t.Fatal("the delivery has ended before its deadline")
 	}
 	if f.expire(time.Second); f.inFlight() != 0 {
 		t.Error("the delivery has outlived its deadline")
+	}
+}
+
+// The oracle makes up for the delay of its first samples with a step forward.
+func TestDeadlineDoesNotEndEarlyIfItsLeadersTimeHasLagged(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
+	f.pump()
+	f.d.Yield(f.now)
+	f.commitAssignments(f.nowMS - 900)
+	f.expire(3 * time.Second)
+	f.changeLeader()
+	if f.expire(57*time.Second - time.Millisecond); f.inFlight() != 1 {
+		t.Error("the delivery has ended before its deadline")
 	}
 }
 
@@ -285,7 +300,7 @@ func TestDeadlineWithoutADateDoesNotStartAgainUnderEachLeader(t *testing.T) {
 		f.commitAssignments(f.nowMS)
 		f.nowMS += 40_000
 		f.changeLeader()
-		if f.expire(19 * time.Second); f.inFlight() != 1 {
+		if f.expire(20 * time.Second); f.inFlight() != 1 {
 			t.Fatal("the delivery has ended before its deadline")
 		}
 		if f.expire(time.Second); f.inFlight() != 0 {
