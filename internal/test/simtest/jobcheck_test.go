@@ -172,10 +172,9 @@ func (b *jobBook) started(j *job, deadline clock.Mono) {
 		case o.Event.Position == j.Event.Position && o.Partition == j.Partition:
 			w.violated("E13: two members hold one event: %v starts while %v has run for %v",
 				j, o, w.mono().Sub(o.takenAt))
-		case o.worker.group != orderedGroup && o.Attempt > 1 && w.load.events.answered[o.event()]:
+		case b.answeredByAnother(o):
 			// An earlier holder has acked o's event late, which frees its slot.
-		case j.worker.group != orderedGroup && j.Attempt > 1 && j.receivedAt < o.receivedAt &&
-			w.load.events.answered[j.event()]:
+		case j.receivedAt < o.receivedAt && b.answeredByAnother(j):
 			// The same has happened to j's event while it was prefetched.
 		case j.blocksKey() && o.Partition == j.Partition && bytes.Equal(o.Event.OrderingKey, j.Event.OrderingKey):
 			w.violated("E13: two members hold one key: %v starts while %v has run for %v",
@@ -185,6 +184,12 @@ func (b *jobBook) started(j *job, deadline clock.Mono) {
 	if b.jobs = append(b.jobs, j); w.cfg.Limited && j.worker.group != orderedGroup {
 		b.checkLimits(j)
 	}
+}
+
+// answeredByAnother reports whether another delivery may have settled the event of a running job.
+// Its attempt number does not tell, because a leader can fail before it records a missed deadline.
+func (b *jobBook) answeredByAnother(j *job) bool {
+	return j.worker.group != orderedGroup && len(b.history[j.event()]) > 1 && b.w.load.events.answered[j.event()]
 }
 
 // checkLimits checks that the start of a job has kept its group within its limits.
