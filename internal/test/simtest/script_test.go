@@ -3,7 +3,6 @@ package simtest
 import (
 	"bytes"
 	"cmp"
-	"errors"
 	"flag"
 	"fmt"
 	"maps"
@@ -126,9 +125,9 @@ func (s *script) play(t *testing.T, path string) (hash uint64) {
 					continue
 				}
 				answer, err := s.do(t, words)
-				// A script does not repeat a publish whose outcome the leader's death has hidden.
-				if s.diesAt > 0 && errors.Is(err, errNotPublished) {
-					err = nil
+				// The leader's death can hide the outcome of a publish that later commands need.
+				if s.diesAt > 0 && words[0] == "publish" && answer != "ok" {
+					answer, err = waited("publish")(s, words[1:], args{})
 				}
 				if err != nil {
 					t.Fatalf("%s: %s: %v", d.Pos, line, err)
