@@ -8,7 +8,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/history"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -35,7 +37,26 @@ type digest struct {
 	succeeded bool
 }
 
+// runDigest first marks the group as the workers of a queue, as a gateway does when a worker joins.
+// Otherwise another group could keep the job open to signals after its record has expired.
 func (m *member) runDigest(d *wire.Delivery) {
+	w := m.w
+	body := &timeline.CreateGroup{
+		Group: m.group, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: groupPolicy(m.group),
+		Partitions: []base.PartitionID{d.Partition},
+	}
+	body.Policy.HoldsIDs = true
+	w.propose(m.leader, keys.Partition(d.Partition), command.Header{Kind: command.KindCreateGroup}, body, time.Second,
+		func(_ *command.Result, err error) {
+			if err != nil {
+				w.after(w.backoff(), func() { m.runDigest(d) })
+				return
+			}
+			m.startDigest(d)
+		})
+}
+
+func (m *member) startDigest(d *wire.Delivery) {
 	a, first := m.newAttempt(d)
 	if first {
 		a.digest = &digest{unsent: digestMessages, readBy: map[string]uint32{}}
